@@ -76,6 +76,7 @@ def test_the_server_does_not_import_the_driver() -> None:
     assert "dqlite_py.client" not in modules
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("with_node", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_a_type_checker_sees_real_types(with_node: bool, tmp_path: Path) -> None:
     """mypy finds the package among the installed ones, so this also depends on py.typed."""

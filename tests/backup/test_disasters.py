@@ -159,7 +159,7 @@ def follower_of(cluster: Cluster, token: str) -> ServerProcess:
     raise AssertionError("all lead")
 
 
-@pytest.mark.core
+@pytest.mark.ci
 def test_an_accidentally_dropped_table_is_restored(tmp_path: Path) -> None:
     path = str(tmp_path / "saved.zip")
     with Cluster(Dqlite(), 1) as cluster:

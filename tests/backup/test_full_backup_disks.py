@@ -26,6 +26,8 @@ from tests.backup.history_model import damage_file
 from tests.backup.small_disks import free_bytes, leave_free, mounted
 from tests.backup.writing_member import WritingMember, digests_in
 
+pytestmark = pytest.mark.ci
+
 MIB = 1 << 20
 DISK_BYTES = 200 * MIB
 FLOORS = FreeSpaceFloors.for_capacity(DISK_BYTES)
@@ -97,6 +99,7 @@ def test_the_archive_leaves_room_for_writes_without_any_schedule(disk: Path) -> 
     site.assert_newest_state_is_recoverable()
 
 
+@pytest.mark.core
 def test_only_the_oldest_backups_are_given_up(disk: Path) -> None:
     site = Site(disk, is_data_disk=True)
     site.take_scheduled_snapshots(3)

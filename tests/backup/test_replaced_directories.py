@@ -193,6 +193,7 @@ def test_a_stopped_members_abandoned_entries_do_not_hide_the_newest_state(tmp_pa
     assert saved.name in {snapshot.file.name for snapshot in BackupLister(str(site.place)).list().snapshots()}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_replacements_give_the_exact_state_or_a_refusal(tmp_path: Path, seed: int) -> None:
     """After a replacement, the operator may begin a new directory. All directories are merged in the end."""

@@ -148,6 +148,7 @@ def run_in_child(work: Any) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
+@pytest.mark.ci
 def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(snapshot: str, tmp_path: Path) -> None:
     whole = 0
     for left in range(500):
@@ -177,6 +178,7 @@ def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(snaps
     pytest.fail("it never ended")
 
 
+@pytest.mark.ci
 def test_a_command_killed_while_it_restores_leaves_no_directory(snapshot: str, tmp_path: Path) -> None:
     target = tmp_path / "data"
     for left in range(0, 500, 3):

@@ -86,6 +86,7 @@ def test_each_mode_prints_plain_text_into_a_pipe(service: FakeSql, database: str
     )
 
 
+@pytest.mark.sampled("ci")
 @pytest.mark.requires(program("sqlite3", "sqlite3"))
 @pytest.mark.parametrize(
     "flags",
@@ -162,6 +163,7 @@ def test_option_c_accepts_an_attached_value(service: FakeSql, database: str) -> 
     assert sql(service, database, "-cmd", ".headers off", "-m", "csv", "SELECT 8").stdout == "8\n"
 
 
+@pytest.mark.sampled("ci")
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
 def test_sql_that_windows_saved_is_read(service: FakeSql, database: str, tmp_path: Path, encoding: str) -> None:
     text = "INSERT INTO drink (name)\r\nVALUES ('café');\r\n"
@@ -177,6 +179,7 @@ def test_sql_that_windows_saved_is_read(service: FakeSql, database: str, tmp_pat
     assert said.count("\n") == 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("decides", [False, True])
 def test_a_long_file_is_streamed_and_applied_atomically(
     service: FakeSql, database: str, tmp_path: Path, decides: bool
@@ -574,6 +577,7 @@ def test_a_plan_is_a_tree(service: FakeSql, database: str) -> None:
     assert "    SEARCH drink USING INTEGER PRIMARY KEY (rowid=?)" in lines
 
 
+@pytest.mark.ci
 def test_the_interactive_shell_prompts_prints_and_keeps_history(
     service: FakeSql, database: str, tmp_path: Path
 ) -> None:

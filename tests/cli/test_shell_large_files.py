@@ -16,6 +16,8 @@ from dqlite_py.cli.shell.state import SqlShell
 from dqlite_py.server import server
 from tests.kit.single_member import SingleMember
 
+pytestmark = pytest.mark.ci
+
 LIMIT_BYTES = 1 << 20
 INSERT = f"INSERT INTO item VALUES (randomblob({LIMIT_BYTES // 3}));\n"
 TRANSACTION = f"BEGIN;\n{INSERT}COMMIT;\n"
@@ -54,6 +56,7 @@ def test_each_transaction_of_a_large_file_runs_once(shell, tmp_path, transaction
     assert count(shell) == 1 + transactions
 
 
+@pytest.mark.core
 def test_an_error_in_a_split_file_names_the_first_line_that_was_not_committed(shell, tmp_path):
     with pytest.raises(dqlite_py.OperationalError, match="before line 181"):
         read(shell, tmp_path, f"{TRANSACTION * 60}BEGIN;\n{INSERT}")

@@ -84,6 +84,7 @@ def test_followers_of_different_leaders_of_one_term_are_of_two_histories(capsys)
     assert "histories" in line
 
 
+@pytest.mark.ci
 def test_a_lagging_member_is_reported_with_an_estimate_if_possible(capsys) -> None:
     slow = FakeStatus(2, "n2", committed=100, applied=range(10, 60))
     stuck = FakeStatus(3, "n3", applied=[40])
@@ -102,6 +103,7 @@ def test_a_member_that_catches_up_a_moment_later_is_healthy(capsys) -> None:
         assert status(capsys, endpoints)[::2] == (0, [])
 
 
+@pytest.mark.ci
 def test_a_member_with_an_unreachable_client_url_is_not_reported_as_lost(capsys) -> None:
     listed = [member(1, "n1", 4), member(2, "n2", next(free_ports()))]
     for connected, remedy in ((True, "--advertise-client-urls"), (False, "docs/disaster-recovery.md")):
@@ -113,6 +115,7 @@ def test_a_member_with_an_unreachable_client_url_is_not_reported_as_lost(capsys)
         assert remedy in line
 
 
+@pytest.mark.ci
 def test_a_hanging_member_is_not_mistaken_for_a_wrong_port(capsys, monkeypatch) -> None:
     for module in ("endpoints", "diagnosis"):
         monkeypatch.setattr(f"dqlite_py.cli.{module}.PROBE_TIMEOUT_S", 0.2)
@@ -125,6 +128,7 @@ def test_a_hanging_member_is_not_mistaken_for_a_wrong_port(capsys, monkeypatch) 
     assert "removed" in line
 
 
+@pytest.mark.ci
 def test_a_member_that_has_just_died_gets_no_advice_about_its_address(capsys) -> None:
     listed = [member(1, "n1", 4), member(2, "n2", next(free_ports())), member(3, "n3", 5)]
     first = FakeStatus(1, "n1", members=listed, others=[admin_pb2.SeenMember(id=2, connected=True)])
@@ -142,6 +146,7 @@ def test_a_member_that_has_just_died_gets_no_advice_about_its_address(capsys) ->
     assert "dqlite-py member remove 2" in line
 
 
+@pytest.mark.ci
 def test_a_learner_that_has_caught_up_and_does_not_vote(capsys) -> None:
     with fake_status_servers(FakeStatus(1, "n1"), FakeStatus(0xAB, "n2", is_learner=True)) as endpoints:
         code, _, [line] = status(capsys, endpoints)

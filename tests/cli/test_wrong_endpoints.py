@@ -80,6 +80,7 @@ def error_lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
     return printed.err.splitlines()
 
 
+@pytest.mark.ci
 def test_a_closed_port_is_diagnosed(saved: str, capsys: pytest.CaptureFixture[str]) -> None:
     wrong = f"127.0.0.1:{next(free_ports())}"
     restore = ["snapshot", "restore", saved, "--database=app"]
@@ -91,6 +92,7 @@ def test_a_closed_port_is_diagnosed(saved: str, capsys: pytest.CaptureFixture[st
         assert "--endpoints" in reason
 
 
+@pytest.mark.ci
 def test_a_command_without_the_endpoints_flag_does_not_advise_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -100,6 +102,7 @@ def test_a_command_without_the_endpoints_flag_does_not_advise_it(
         assert "--endpoints" not in "".join(error_lines(capsys))
 
 
+@pytest.mark.ci
 def test_each_of_several_endpoints_is_named(full: str, capsys: pytest.CaptureFixture[str]) -> None:
     wrong = f"127.0.0.1:{next(free_ports())}"
     assert main([*SQL, "--endpoints", f"{wrong},{full}"]) == 1
@@ -122,6 +125,7 @@ def test_a_port_of_another_service_fails_without_waiting(
     assert "client port" in reason
 
 
+@pytest.mark.ci
 def test_a_port_that_never_responds_is_diagnosed(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*SQL, "--endpoints", silent]) == 1
     _, reason = error_lines(capsys)

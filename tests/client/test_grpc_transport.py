@@ -74,6 +74,7 @@ def call_execute(sock: ScriptedSocket, request: sql_pb2.ExecuteRequest, timeout_
     return run_blocking(transport.call_unary(EXECUTE_RPC, request, (), timeout_s))
 
 
+@pytest.mark.ci
 def test_a_request_blocked_by_flow_control_times_out() -> None:
     request = sql_pb2.ExecuteRequest(database="x" * 2 * frames.DEFAULT_WINDOW_BYTES)
     with pytest.raises(CallFailed) as caught:
@@ -175,6 +176,7 @@ def test_a_starting_server_behind_a_proxy_that_disconnects_is_retried(own: Drive
         connection.close()
 
 
+@pytest.mark.ci
 def test_the_next_address_of_a_host_is_tried_if_the_first_is_silent(
     own: DriverAndFake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -199,6 +201,7 @@ def test_the_next_address_of_a_host_is_tried_if_the_first_is_silent(
         assert connection.execute("SELECT 1").fetchone() == (1,)
 
 
+@pytest.mark.ci
 def test_a_frozen_server_is_skipped_quickly(own: DriverAndFake) -> None:
     driver, fake = own
     with socket.create_server(("127.0.0.1", 0)) as hanging:  # the kernel still accepts
@@ -306,6 +309,7 @@ def test_a_cached_query_fails_over_when_its_server_is_gone(own: DriverAndFake) -
     assert both.execute("SELECT 1").fetchone() == (1,)
 
 
+@pytest.mark.ci
 def test_a_fast_path_call_fails_if_the_server_ignores_pings() -> None:
     response = response_frames(1, frame_message(sql_pb2.QueryResponse(version=7).SerializeToString(), gzip=False))
     sock = ScriptedSocket(frames.encode_settings([]), response)

@@ -36,6 +36,7 @@ def test_a_server_without_the_read_call_gets_a_streaming_query(own: DriverAndFak
     assert fake.calls[-3:] == ["Read", "Query", "Query"]
 
 
+@pytest.mark.ci
 def test_a_broken_result_stream_is_an_error(own: DriverAndFake) -> None:
     connection, fake = connect_with_table(own), own[1]
     connection.executemany("INSERT INTO t VALUES (?)", [(number,) for number in range(200)])
@@ -64,6 +65,7 @@ def test_an_error_after_a_lost_attempt_has_an_unknown_outcome(own: DriverAndFake
         connection.execute("INSERT INTO t VALUES (1)")
 
 
+@pytest.mark.ci
 def test_a_write_without_a_response_has_an_unknown_outcome(own: DriverAndFake) -> None:
     connection, fake = connect_with_table(own, autocommit=True, timeout_s=0.1), own[1]
     for _ in range(20):
@@ -101,6 +103,7 @@ def test_servers_that_are_down_are_skipped(own: DriverAndFake) -> None:
     driver.close()
 
 
+@pytest.mark.ci
 def test_connecting_fails_in_time_if_no_server_is_up() -> None:
     with pytest.raises(client.OperationalError, match=r"failed to connect to .*: start the server"):
         client.connect(f"dqlite://127.0.0.1:{next(free_ports())}/app", timeout_s=0.2)
@@ -260,6 +263,7 @@ def test_a_transaction_too_large_to_replay_is_lost(own: DriverAndFake, monkeypat
     assert connection.execute("SELECT count(*) FROM text").fetchone() == (1,)
 
 
+@pytest.mark.ci
 def test_a_commit_that_cannot_be_looked_up_has_an_unknown_outcome(own: DriverAndFake) -> None:
     connection, fake = connect_with_table(own, timeout_s=0.1), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
@@ -270,6 +274,7 @@ def test_a_commit_that_cannot_be_looked_up_has_an_unknown_outcome(own: DriverAnd
         connection.commit()
 
 
+@pytest.mark.ci
 def test_an_idle_transaction_that_timed_out_is_replayed_after_the_waiting_writer(own: DriverAndFake) -> None:
     connection, fake = connect_with_table(own), own[1]
     fake.transaction_max_s = 0.05
@@ -336,6 +341,7 @@ def test_a_read_has_the_requested_consistency(own: DriverAndFake) -> None:
         connection.execute("SELECT 1", consistency="eventual")
 
 
+@pytest.mark.ci
 def test_executemany_is_one_request_unless_it_is_large(own: DriverAndFake) -> None:
     connection, fake = connect_with_table(own, autocommit=True), own[1]
     before = len(fake.calls)
@@ -350,6 +356,7 @@ def test_executemany_is_one_request_unless_it_is_large(own: DriverAndFake) -> No
     assert count(connection) == 5007
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("run", [(), (None,), (1,)])
 def test_many_small_parameter_sets_respect_the_request_limit(
     monkeypatch: pytest.MonkeyPatch, run: tuple[Any, ...]
@@ -363,6 +370,7 @@ def test_many_small_parameter_sets_respect_the_request_limit(
     assert max(piece.ByteSize() for piece in pieces) < 10_100
 
 
+@pytest.mark.ci
 def test_a_large_script_is_one_transaction_too(own: DriverAndFake) -> None:
     connection = connect_with_table(own)
     large = f"INSERT INTO t VALUES (1); -- {'x' * 300_000}\n"
@@ -389,6 +397,7 @@ def test_users_log_in_and_again_when_their_token_has_expired() -> None:
             client.connect(fake.url())
 
 
+@pytest.mark.ci
 def test_a_timeout_waiting_for_the_write_lock_is_database_is_locked(own: DriverAndFake) -> None:
     connection, fake = connect_with_table(own, timeout_s=0.1), own[1]
     for _ in range(20):
@@ -491,6 +500,7 @@ def test_a_blob_shares_its_connection_with_other_tasks(service: FakeSql) -> None
     asyncio.run(scene())
 
 
+@pytest.mark.ci
 def test_a_large_blob_write_is_one_transaction(own: DriverAndFake) -> None:
     connection, fake = connect_with_table(own, autocommit=True), own[1]
     connection.execute("CREATE TABLE b (a)")

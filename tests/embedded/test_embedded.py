@@ -123,7 +123,7 @@ def test_set_quota_changes_the_quota_of_a_database(alone: dqlite_py.Node) -> Non
     connection.close()
 
 
-@pytest.mark.core
+@pytest.mark.ci
 def test_sqlalchemy_accepts_in_process_connections(alone: dqlite_py.Node) -> None:
     alone.connect("app", create=True).close()
     engine = create_engine("dqlite://", creator=lambda: alone.connect("app", isolation_level="SERIALIZABLE"))
@@ -157,7 +157,7 @@ def test_local_reads_do_not_wait_for_the_member(alone: dqlite_py.Node) -> None:
         go_on.set()
 
 
-@pytest.mark.core
+@pytest.mark.ci
 def test_three_nodes_in_one_process_keep_serving_while_their_leader_is_stopped(tmp_path: Path) -> None:
     first = node(tmp_path).start()
     joined = first._config.member.listen_client_urls[0]

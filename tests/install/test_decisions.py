@@ -125,6 +125,7 @@ def assert_fits(situation: Situation, decision: Decision) -> None:
     assert not state or bootstrap_key(k3s.secret) in state.bootstrap_keys
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(3))
 def test_random_machines_are_refused_or_planned_as_the_model_says_without_any_io(seed: int) -> None:
     random, outcomes = Random(seed), Counter()

@@ -61,6 +61,7 @@ def command(*words: str, **variables: str) -> list[str]:
     return parse_exec_start(unit(*words, **variables), {})
 
 
+@pytest.mark.sampled("ci")
 @pytest.mark.parametrize(
     "script",
     [
@@ -95,6 +96,7 @@ def test_the_single_file_build_announces_each_step(tmp_path: Path) -> None:
     assert "2/4" not in done.stderr
 
 
+@pytest.mark.sampled("ci")
 @pytest.mark.parametrize(
     ("words", "text"),
     [
@@ -146,12 +148,14 @@ def test_every_url_form_of_the_server_is_accepted(urls: str) -> None:
     assert urls in command(role, "--address=10.0.0.1", urls)
 
 
+@pytest.mark.ci
 def test_python_has_to_be_new_enough() -> None:
     done = install(*FIRST, INSTALL_DQLITE_PY_PYTHON="false")
     assert (done.returncode, done.stdout) == (1, "")
     assert "Python 3.11" in done.stderr
 
 
+@pytest.mark.ci
 def test_a_newer_python_is_found_beside_an_old_python3(tmp_path: Path) -> None:
     (tmp_path / "python3").symlink_to("/bin/false")
     (tmp_path / "python3.14").symlink_to(sys.executable)
@@ -183,6 +187,7 @@ def test_the_extras_that_the_settings_need_are_installed(
     assert "open-sesame" not in done.stdout
 
 
+@pytest.mark.ci
 def test_systemd_finds_no_fault_with_the_unit(tmp_path: Path) -> None:
     analyze = require_program("systemd-analyze", "systemd")
     path = tmp_path / "dqlite-py.service"
@@ -210,6 +215,7 @@ def test_variables_do_what_k3s_users_expect() -> None:
     assert not any("secret" in word for word in found)  # every user can read a command line
 
 
+@pytest.mark.ci
 def test_the_plan_needs_only_the_standard_library(tmp_path: Path) -> None:
     python = tmp_path / "python"
     python.write_text(f'#!/bin/sh\nexec {sys.executable} -S "$@"\n')
@@ -259,6 +265,7 @@ def test_a_witness_becomes_a_service_without_clients() -> None:
     assert "https://10.0.0.3:2379" not in said
 
 
+@pytest.mark.ci
 def test_an_existing_program_runs_from_a_home_directory() -> None:
     # The service also needs the interpreter, which tools such as pyenv install in a home directory.
     usual = "read-only" if os.path.realpath(sys.executable).startswith((f"{HOME}/", "/root/")) else "yes"
@@ -271,6 +278,7 @@ def test_an_existing_program_runs_from_a_home_directory() -> None:
         assert any(program in step.description for step in removal) == program.startswith("/opt/")
 
 
+@pytest.mark.ci
 def test_the_sandbox_does_not_hide_an_sql_extension() -> None:
     assert "ProtectHome=read-only\n" in unit(*FIRST, f"--sql-extension=/opt/first.so,{HOME}/ann/vec0")
 
@@ -298,6 +306,7 @@ def test_tls_can_be_disabled() -> None:
     assert not any("https:" in word or ".crt" in word for word in found)
 
 
+@pytest.mark.ci
 def test_modules_in_the_current_directory_are_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "venv.py").write_text("raise SystemExit(1)")
     monkeypatch.chdir(tmp_path)
@@ -416,6 +425,7 @@ def test_a_snapshot_waits_for_the_first_start(machines: list[SystemdMachine]) ->
     assert "--restore" not in machine.check_output("sh install.sh --dry-run")
 
 
+@pytest.mark.ci
 def test_settings_can_be_checked_without_a_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

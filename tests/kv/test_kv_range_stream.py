@@ -60,6 +60,7 @@ def test_the_pin_is_renewed_before_each_part(etcd: SingleEtcd, monkeypatch: pyte
     asyncio.run(take())
 
 
+@pytest.mark.ci
 def test_nothing_is_buffered_while_the_client_does_not_read(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     read_bytes = []
     next_rows = ranges.read_next_rows
@@ -82,6 +83,7 @@ def test_nothing_is_buffered_while_the_client_does_not_read(etcd: SingleEtcd, mo
     asyncio.run(take())
 
 
+@pytest.mark.ci
 def test_no_measurement_of_a_key_is_wasted(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     keys = []
     measure = ranges.measure_next_rows
@@ -97,6 +99,7 @@ def test_no_measurement_of_a_key_is_wasted(etcd: SingleEtcd, monkeypatch: pytest
     assert all(keys)
 
 
+@pytest.mark.ci
 def test_frequently_changed_keys_need_no_extra_reads(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     reads = []
     next_rows = ranges.read_next_rows

@@ -30,6 +30,7 @@ def store_of(keys):
     return etcd
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(4))
 def test_lists_match_uncached_ones_under_writes_and_compactions(seed, monkeypatch):
     monkeypatch.setattr(row_cache, "MAX_CACHED_BYTES", 400_000)

@@ -74,7 +74,7 @@ def downgrade():
 """
 
 
-@pytest.mark.core
+@pytest.mark.ci
 def test_upgrade_and_downgrade_keep_all_rows(url: str, steps: Callable[[], Iterator[int]], tmp_path: Path) -> None:
     (tmp_path / "versions").mkdir()
     (tmp_path / "env.py").write_text(ENVIRONMENT)

@@ -11,6 +11,7 @@ from tests.operators.k3s import K3S_ACTIONS
 from tests.operators.sequences import ACTIONS, run_seed
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=pytest.mark.long)])
 def test_no_sequence_of_operators_actions_breaks_a_rule(seed: int) -> None:
     numbers = range(100 if seed < 2 else 1000)

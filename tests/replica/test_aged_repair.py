@@ -6,6 +6,8 @@ import random
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from dqlite_py.errors import NoIntactCopy
 from tests.kit.simulation.aging import AgedCluster
 from tests.kit.simulation.cluster import SimCluster, SimReplica
@@ -20,6 +22,8 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
     slow_down,
 )
+
+pytestmark = pytest.mark.ci
 
 
 class KeepDurableLengths(random.Random):

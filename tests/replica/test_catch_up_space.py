@@ -41,6 +41,8 @@ from tests.kit.simulation.sql_cluster import NAME, SqlCluster, execute
 from tests.kit.simulation.witness import SimWitnessCluster
 from tests.replica.catch_up_scenes import DATA_BYTES, LIMITS, fill, leave_behind, start_overwriting, trim_logs
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(autouse=True)
 def several_windows(monkeypatch):
@@ -78,6 +80,7 @@ async def writing(cluster):
     assert all([await get(leader_of(cluster), key) for key in acknowledged])
 
 
+@pytest.mark.core
 def test_two_of_three_half_full_members_regain_their_quorum(tmp_path):
     async def scene(cluster):
         await fill(cluster)

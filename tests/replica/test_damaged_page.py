@@ -60,7 +60,7 @@ def kept(server: ServerProcess) -> list[Path]:
     return list((server.address.data_dir / "damaged").glob("*"))
 
 
-@pytest.mark.core
+@pytest.mark.ci
 @pytest.mark.parametrize("leads", [pytest.param(False, marks=pytest.mark.long), True], ids=["follower", "leader"])
 def test_a_server_replaces_its_damaged_file_with_a_peers_copy(tmp_path: Path, leads: bool) -> None:
     options = Options(snapshot_count=40)

@@ -15,6 +15,8 @@ from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of,
 from tests.kit.simulation.sql_cluster import NAME, SqlCluster, query, statement
 from tests.replica.catch_up_scenes import LIMITS, fill, leave_behind, start_overwriting, trim_logs
 
+pytestmark = pytest.mark.ci
+
 
 async def interrupt_overwriting(cluster):
     """Return a member that has lost its peers in the middle of a transfer."""
@@ -25,6 +27,7 @@ async def interrupt_overwriting(cluster):
     return member
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("is_local", [True, False])
 def test_reads_of_keys_are_refused_so_that_clients_try_another_server(tmp_path, is_local):
     async def scene(cluster):

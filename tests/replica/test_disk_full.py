@@ -19,7 +19,7 @@ pytestmark = pytest.mark.process
 _UNSHARE = ["unshare", "--mount", *(() if os.getuid() == 0 else ("--user", "--map-root-user"))]
 
 
-@pytest.mark.core
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("scene", "file_system", "size"),
     [

@@ -70,7 +70,7 @@ def _join_again(cluster: Cluster, member: ServerProcess, line: str) -> None:
     cluster.wait_same_revision(WAIT_S)
 
 
-@pytest.mark.core
+@pytest.mark.ci
 def test_a_member_on_an_older_copy_exits_with_a_one_line_remedy(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     victim = next(member for member in cluster.members if member is not leader)

@@ -103,6 +103,7 @@ def test_a_drop_deletes_the_files_and_frees_the_name(tmp_path: Path) -> None:
     run_scenario(tmp_path, scene)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_members_recover_from_crashes_around_a_drop(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: SimCluster) -> None:

@@ -27,6 +27,8 @@ from tests.kit.simulation.witness import SimWitnessCluster
 from tests.simulation.churn import MAKE, READING
 from tests.simulation.full_disks import CAPACITY_BYTES, ReservingCluster
 
+pytestmark = pytest.mark.ci
+
 KIB = 1 << 10
 _LITTLE_MEMORY = replace(SMALL_LIMITS, wal_hard_limit_bytes=256 * KIB, wal_soft_limit_bytes=64 * KIB)
 _IN_PARTS = replace(SMALL_LIMITS, multi_part_threshold_bytes=6 * KIB, max_part_frames_bytes=4 * KIB)
@@ -166,6 +168,7 @@ def test_a_follower_without_checkpoints_bounds_its_memory(tmp_path: Path) -> Non
     run_scenario(tmp_path, scene, kind=ReservingCluster, limits=_LITTLE_MEMORY)
 
 
+@pytest.mark.core
 def test_a_leader_that_cannot_append_transfers_leadership_and_keeps_serving(tmp_path: Path) -> None:
     async def scene(cluster: Any) -> None:
         full = leader_of(cluster)
@@ -199,6 +202,7 @@ def test_a_leader_without_space_for_a_new_database_transfers_leadership(tmp_path
     run_scenario(tmp_path, scene, kind=ReservingCluster)
 
 
+@pytest.mark.core
 def test_nothing_is_acknowledged_while_a_majority_cannot_append(tmp_path: Path) -> None:
     async def scene(cluster: Any) -> None:
         leader = leader_of(cluster)

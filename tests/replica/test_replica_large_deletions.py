@@ -36,6 +36,8 @@ from tests.kit.simulation.witness import SimWitnessCluster
 from tests.replica.lease_scenes import lease_service
 from tests.replica.multi_part_scenes import parts_in
 
+pytestmark = pytest.mark.ci
+
 KIB, MIB = 1 << 10, 1 << 20
 LIMITS = replace(
     SMALL_LIMITS,
@@ -226,6 +228,7 @@ async def check_compaction(cluster: SimCluster) -> None:
         assert {key for (key,) in rows} == {b"s", b"settled", b"u"}
 
 
+@pytest.mark.core
 def test_a_large_lease_expires_in_one_revision(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await fill(cluster, ttl_s=5)

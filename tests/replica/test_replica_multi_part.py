@@ -41,7 +41,10 @@ from tests.replica.multi_part_scenes import (
 )
 from tests.replica.user_databases import hosted_by, write
 
+pytestmark = pytest.mark.ci
 
+
+@pytest.mark.core
 def test_a_multi_part_transaction_is_atomic_on_every_member(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await fill_database(cluster)
@@ -138,6 +141,7 @@ def test_a_snapshot_replaces_parts_that_were_already_injected(tmp_path: Path) ->
     play(tmp_path, scene, limits=replace(LIMITS, catch_up_entries=0, catch_up_bytes=0))
 
 
+@pytest.mark.core
 def test_a_transaction_without_its_last_part_has_no_effect(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await fill_database(cluster)

@@ -33,6 +33,8 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
 )
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(params=[pytest.param(SimCluster, marks=pytest.mark.extended), AgedCluster], ids=["young", "aged"])
 def kind(request: pytest.FixtureRequest) -> type[SimCluster]:
@@ -202,6 +204,7 @@ def test_a_member_with_long_lost_entries_gets_a_snapshot_and_never_serves_them(
     run_scenario(tmp_path, scene, kind=kind)
 
 
+@pytest.mark.core
 def test_a_restored_majority_catches_up_from_the_member_with_all_entries(
     tmp_path: Path, kind: type[SimCluster]
 ) -> None:

@@ -41,6 +41,8 @@ from tests.kit.simulation.scenarios import (
 from tests.replica.repair_scenes import QUIET, damage, file_of, wait_until_repaired
 from tests.replica.user_databases import create_database, hosted_by, rows, write
 
+pytestmark = pytest.mark.ci
+
 # The log keeps the entries that created the databases.
 LONG_LOG = replace(QUIET, catch_up_entries=1 << 20, catch_up_bytes=1 << 30)
 
@@ -54,6 +56,7 @@ async def fill_database(cluster: SimCluster) -> SimReplica:
     return leader_of(cluster)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("leads", [False, True])
 def test_the_scrubber_finds_a_damaged_page_and_the_file_is_repaired(tmp_path: Any, leads: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -134,6 +137,7 @@ def test_writes_continue_during_a_repair_and_none_is_lost(tmp_path: Any) -> None
     run_scenario(tmp_path, scene, limits=QUIET)
 
 
+@pytest.mark.core
 def test_a_read_of_a_damaged_page_waits_for_the_repair(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await create_database(cluster)
@@ -409,6 +413,7 @@ def test_a_damaged_file_is_tolerated_if_the_log_drops_its_database(
     run_scenario(tmp_path, scene, limits=limits, size=size)
 
 
+@pytest.mark.core
 def test_a_single_server_with_damage_stops_with_a_remedy(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members

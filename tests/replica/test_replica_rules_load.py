@@ -32,6 +32,8 @@ from tests.kit.simulation.scenarios import (
 )
 from tests.replica.lease_scenes import lease_service, put_of
 
+pytestmark = pytest.mark.ci
+
 KIB = 1 << 10
 BY_BYTES = replace(
     SMALL_LIMITS, wal_soft_limit_bytes=128 * KIB, wal_hard_limit_bytes=512 * KIB, checkpoint_interval_entries=1 << 30
@@ -91,6 +93,7 @@ def test_new_batches_are_admitted_while_a_checkpoint_copies(tmp_path: Path) -> N
     run_scenario(tmp_path, scene)
 
 
+@pytest.mark.core
 def test_a_checkpoint_frees_its_pages_and_keeps_newer_ones(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -198,6 +201,7 @@ async def together(leader: SimReplica, requests: list[Any]) -> list[Any]:
     return [await task for task in tasks]
 
 
+@pytest.mark.core
 def test_a_refused_request_leaves_no_gap_in_the_revisions_of_its_batch(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

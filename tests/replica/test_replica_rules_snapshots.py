@@ -32,6 +32,8 @@ from tests.kit.simulation.scenarios import (
 )
 from tests.replica.snapshot_scenes import leave_behind
 
+pytestmark = pytest.mark.ci
+
 
 async def caught_up(cluster: SimCluster, member: SimReplica) -> None:
     await cluster.wait_for(
@@ -44,6 +46,7 @@ async def caught_up(cluster: SimCluster, member: SimReplica) -> None:
     )
 
 
+@pytest.mark.core
 def test_a_lagging_member_gets_a_snapshot_and_then_the_log(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
@@ -316,6 +319,7 @@ def test_a_power_cut_while_installing_leaves_the_old_or_the_new_state(tmp_path: 
         install_with_cut(tmp_path / str(number), number)
 
 
+@pytest.mark.core
 def test_a_snapshot_is_acknowledged_only_when_it_is_installed(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)

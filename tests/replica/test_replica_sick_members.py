@@ -29,6 +29,8 @@ from tests.simulation import availability
 from tests.simulation.full_disks import ReservingCluster
 from tests.simulation.lasting_faults import Sickness
 
+pytestmark = pytest.mark.ci
+
 MIB = 1 << 20
 
 
@@ -284,6 +286,7 @@ def test_a_member_is_not_ready_while_its_keyspace_awaits_a_repair(tmp_path):
     run_scenario(tmp_path, scene)
 
 
+@pytest.mark.core
 def test_a_transfer_avoids_a_sick_successor(tmp_path):
     async def scene(cluster):
         await cluster.settle()

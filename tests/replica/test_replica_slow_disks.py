@@ -23,6 +23,8 @@ from tests.kit.simulation.scenarios import (
     slow_down,
 )
 
+pytestmark = pytest.mark.ci
+
 STALL_S = 30.0
 
 
@@ -52,6 +54,7 @@ def test_a_stalled_follower_serves_and_all_members_name_its_disk(tmp_path):
     run_scenario(tmp_path, scene)
 
 
+@pytest.mark.core
 def test_a_stalled_follower_does_not_count_toward_the_quorum(tmp_path):
     async def scene(cluster):
         leader = leader_of(cluster)

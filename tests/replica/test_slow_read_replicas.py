@@ -16,6 +16,8 @@ from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.scenarios import assert_identical, leader_of, put, run_scenario, settle_follower, slow_down
 from tests.kit.simulation.witness import SimWitnessCluster
 
+pytestmark = pytest.mark.ci
+
 VALUE_BYTES = 2000
 RETAINED_ENTRIES = 100
 LIMITS = replace(SMALL_LIMITS, max_learner_retention_bytes=RETAINED_ENTRIES * VALUE_BYTES)

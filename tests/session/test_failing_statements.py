@@ -38,6 +38,7 @@ def set_quota(connection, quota_bytes):
     connection.run(admin.set_quota(connection.session.servers, connection.session.settings.database, quota_bytes))
 
 
+@pytest.mark.ci
 def test_a_snapshot_outlasts_an_interrupted_and_an_oversized_query(connect):
     report, writer = connect(), connect(autocommit=True)
     writer.execute(TABLE)
@@ -50,6 +51,7 @@ def test_a_snapshot_outlasts_an_interrupted_and_an_oversized_query(connect):
     assert names(report) == []
 
 
+@pytest.mark.ci
 def test_a_replay_skips_interrupted_and_oversized_statements_but_not_their_pragmas(connect):
     connection = connect()
     connection.execute("CREATE TABLE file (name, data CHECK (data))")
@@ -65,6 +67,7 @@ def test_a_replay_skips_interrupted_and_oversized_statements_but_not_their_pragm
     assert names(connection) == ["first", "last"]
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("autocommit", [False, True])
 def test_a_value_of_16_mib_is_stored(connect, autocommit):
@@ -75,6 +78,7 @@ def test_a_value_of_16_mib_is_stored(connect, autocommit):
     connection.commit()
 
 
+@pytest.mark.ci
 def test_large_values_work_by_name_in_executemany_and_with_functions(connect):
     connection, text = connect(), "€" * 700_000
     connection.create_function("same", 1, lambda value: value)
@@ -84,6 +88,7 @@ def test_large_values_work_by_name_in_executemany_and_with_functions(connect):
     assert connection.execute("SELECT name FROM file WHERE data = ?", (text,)).fetchall() == [(2,)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
 def test_the_requests_of_a_large_statement_depend_on_its_bytes_and_not_on_its_parameters(connect, monkeypatch, seed):
     connection, random, send, sent = connect(), Random(seed), ClientTransaction._send, []

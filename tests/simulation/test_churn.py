@@ -9,6 +9,7 @@ import pytest
 from tests.simulation.churn import run
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", [5, 8])
 def test_databases_are_created_and_dropped_under_power_cuts(tmp_path: Path, seed: int) -> None:
     did = run(seed, tmp_path, 10.0)

@@ -9,6 +9,7 @@ import pytest
 from tests.simulation.failed_syncs import run
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(100, 160))])
 @pytest.mark.parametrize("aged", [True, False], ids=["aged", "young"])

@@ -8,6 +8,8 @@ import pytest
 
 from tests.simulation.power_cuts import run
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize("aged", [True, pytest.param(False, marks=pytest.mark.extended)], ids=["aged", "young"])
 def test_no_acknowledged_write_is_lost_after_consecutive_power_cuts(tmp_path: Path, aged: bool) -> None:

@@ -19,6 +19,7 @@ def run(
     return (outcome.fingerprint, dict(outcome.coverage))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", [7, 12])
 def test_no_invariant_breaks_in_an_aged_cluster(tmp_path: Path, seed: int) -> None:
     run(seed, tmp_path / "run", 20.0, 500)
@@ -29,6 +30,7 @@ def test_no_invariant_breaks(tmp_path: Path, seed: int) -> None:
     run(seed, tmp_path / "run", 20.0, 500, aged=False)
 
 
+@pytest.mark.ci
 def test_a_seed_reproduces_the_same_run(tmp_path: Path) -> None:
     assert run(7, tmp_path / "a", 8.0, 200) == run(7, tmp_path / "b", 8.0, 200)
 

@@ -534,12 +534,14 @@ def run(folder: Path, scenario: Scenario, role: str, seed: int, older: str = "")
     run_scenario(folder, scene, seed=seed, size=size, limits=LIMITS, kind=ServedCluster)
 
 
+@pytest.mark.sampled("ci")
 @pytest.mark.parametrize("role", STALE_MEMBERS)
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_a_stale_member_gives_no_result_from_its_old_state(tmp_path: Path, scenario: Scenario, role: str) -> None:
     run(tmp_path, scenario, role, seed=1)
 
 
+@pytest.mark.sampled("ci")
 @pytest.mark.parametrize("older", ["leader", "follower"])
 def test_one_upgraded_member_on_the_request_path_is_enough(tmp_path: Path, older: str) -> None:
     run(tmp_path, databases, "follower of a deposed leader", seed=1, older=older)

@@ -21,6 +21,8 @@ from tests.kit.simulation.scenarios import (
 from tests.replica.snapshot_scenes import leave_behind
 from tests.simulation.starvation import STEPS, run
 
+pytestmark = pytest.mark.ci
+
 SLOW_INSTALL_S = 20.0
 BUSY_DATABASES, DATABASES_MAX = 5, 25
 

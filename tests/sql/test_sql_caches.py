@@ -237,6 +237,7 @@ async def prepared(cluster):
     return member
 
 
+@pytest.mark.sampled("ci")
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("name", CACHES)
 def test_a_cache_is_invalidated(tmp_path, name, event):
@@ -277,6 +278,7 @@ def test_data_version_and_conflict_detection_notice_a_change(tmp_path, event):
     run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
+@pytest.mark.sampled("ci")
 @pytest.mark.parametrize("is_snapshot", [False, True])
 def test_a_cached_count_of_keys_follows_changes_that_arrive_from_another_leader(tmp_path, monkeypatch, is_snapshot):
     monkeypatch.setattr("dqlite_py.kv.count_cache.MIN_KEYS_TO_CACHE", 1)

@@ -178,6 +178,7 @@ class VectorComparison:
                 assert (await query(self._member(), sql))[0] == self._model.execute(sql).fetchall()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))])
 def test_random_vector_programs_match_sqlite_under_faults(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: Any) -> None:

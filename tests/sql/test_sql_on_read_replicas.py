@@ -20,6 +20,8 @@ from tests.kit.simulation.scenarios import isolate, leader_of, outcome_of, run_s
 from tests.kit.simulation.served_cluster import ServedCluster, ServedReplica
 from tests.kit.simulation.sql_cluster import NAME, plain, statement
 
+pytestmark = pytest.mark.ci
+
 
 class ReadReplica(JoiningReplica, ServedReplica):
     """A joining member with all services."""
@@ -66,6 +68,7 @@ async def add_replica(cluster: SimCluster, *, publishes: bool = True) -> Any:
     return replica
 
 
+@pytest.mark.core
 def test_a_replica_serves_sql_once_it_has_caught_up_and_still_refuses_etcds_calls(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         replica = await add_replica(cluster, publishes=False)

@@ -152,7 +152,7 @@ def require_intact(member: ServerProcess, rows: list[tuple[object]]) -> None:
         assert copy.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
-@pytest.mark.parametrize("kind", [pytest.param(kind, marks=[pytest.mark.core] * (kind is write)) for kind in KINDS])
+@pytest.mark.parametrize("kind", [pytest.param(kind, marks=[pytest.mark.ci] * (kind is write)) for kind in KINDS])
 def test_an_endless_call_holds_up_neither_checkpoints_nor_a_snapshot_nor_sigterm(member: ServerProcess, kind) -> None:
     kind(member, call())
     churn(member, "app", 60)  # more than the WALs may hold

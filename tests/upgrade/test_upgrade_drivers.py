@@ -59,6 +59,7 @@ def todays_server() -> Iterator[ServerProcess]:
         yield cluster.start().members[0]
 
 
+@pytest.mark.sampled("ci")
 @pytest.mark.core
 @pytest.mark.parametrize("commit", COMMITS)
 def test_a_released_driver_works_with_todays_server(todays_server: ServerProcess, commit: str) -> None:

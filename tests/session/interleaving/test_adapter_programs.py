@@ -12,6 +12,7 @@ from tests.session.interleaving.campaign import Campaign
 SEEDS_PER_RUN = 4
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(0, 4 * SEEDS_PER_RUN, SEEDS_PER_RUN))
 def test_programs_of_adapters_match_a_file(member, seed):
     campaign = Campaign(member, shrink_runs=20)

@@ -282,6 +282,7 @@ async def break_continuity(cluster: SimCluster, how: str) -> None:
         await run(leader, f"REPLACE INTO a VALUES (0, zeroblob({LARGE_BYTES}))")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 150))])
 def test_consumers_receive_exactly_the_committed_transactions(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
