@@ -25,15 +25,14 @@ def temporary_directory(parent: str = "", size_bytes: int = 0) -> Iterator[str]:
 
     Raises SnapshotRefused if the default location has less than ``size_bytes`` free, or OSError.
     """
-    temporary = tempfile.gettempdir()
-    remove_abandoned(parent or temporary)
-    if not parent and shutil.disk_usage(temporary).free < size_bytes:
+    place = parent or tempfile.gettempdir()  # which fails if no directory is writable
+    remove_abandoned(place)
+    if not parent and shutil.disk_usage(place).free < size_bytes:
         raise SnapshotRefused(
-            reason=f"not enough disk space in {temporary} for {(size_bytes >> 20) + 1} MiB of temporary files: "
+            reason=f"not enough disk space in {place} for {(size_bytes >> 20) + 1} MiB of temporary files: "
             "free some space, or set TMPDIR to another directory"
         )
-    parent = parent or temporary
-    made = tempfile.mkdtemp(prefix=".", dir=parent)
+    made = tempfile.mkdtemp(prefix=".", dir=place)
     path = made + _SUFFIX
     with _locked(made):
         os.rename(made, path)  # the suffix exposes it to cleanup, so lock it first
