@@ -15,7 +15,7 @@ from dqlite_py.metrics import text_format
 from dqlite_py.metrics.catalogue import METRIC_FAMILIES, MetricFamily
 from dqlite_py.metrics.histogram import Histogram
 
-CONTENT_TYPE = "text/plain; version=1.0.0; charset=utf-8"
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 MetricValue = float | Histogram
 MetricValues = MetricValue | Mapping[tuple[str, ...], MetricValue]
