@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from dqlite_py.backup.inventory import ListedSnapshot, Timeline, segment_end_ms
+from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline, segment_end_ms
 from dqlite_py.backup.retention import BASE_TRIGGER
 from dqlite_py.backup.segments import ArchiveSegment
 from dqlite_py.backup.space_plan import Expendable, expendables
@@ -58,15 +58,48 @@ def bounded_files(timeline: Timeline, deletable: Sequence[ListedSnapshot]) -> li
     return expendables(replace(timeline, segments=own), bases, is_forked=False)
 
 
+def inherited_runs(inventory: BackupInventory, cluster_id: int, member_name: str) -> list[Expendable]:
+    """Return the runs that a member archived before its cluster was reset or restored, the oldest first."""
+    runs: list[Expendable] = []
+    seen = {cluster_id}
+    while (cluster_id := inventory.timeline(cluster_id).parent_and_branch_index[0]) and cluster_id not in seen:
+        seen.add(cluster_id)
+        timeline = inventory.timeline(cluster_id)
+        own = [one for one in timeline.segments if one.is_compressed and one.member_name == member_name]
+        runs[:0] = expendables(replace(timeline, segments=own), [], is_forked=inventory.is_forked(cluster_id))
+    return runs
+
+
 def segment_bytes(files: Sequence[Expendable]) -> int:
     """Return the total size of the segments among ``files``."""
     return sum(one.size_bytes for one in files if one.segments)
 
 
-def plan_trim(files: Sequence[Expendable], bound: ArchiveBound, incoming_bytes: int) -> Trim:
+def _has_expired(run: Expendable, files: Sequence[Expendable], bound: ArchiveBound) -> bool:
+    """Return whether a run is older than the age limit, both by the clock and by the periods of the later segments.
+
+    A step of the clock ends a period, so it adds nothing to their sum. A step while the server was
+    stopped lengthens one period instead, so the longest counts only as much as the second longest.
+    """
+    last = run.segments[-1]
+    if not bound.has_aged(last):
+        return False
+    later = (one for item in files for one in item.segments if one.first_index > last.last_index and one != last)
+    lengths_ms, reached_ms = [0, 0], 0
+    for from_ms, until_ms in sorted(one.period for one in later if one.period):
+        lengths_ms.append(max(0, until_ms - max(from_ms, reached_ms)))  # members that share a destination overlap
+        reached_ms = max(reached_ms, until_ms)
+    *_, second_ms, longest_ms = sorted(lengths_ms)
+    return sum(lengths_ms) - longest_ms + second_ms >= bound.age_s * 1000
+
+
+def plan_trim(
+    files: Sequence[Expendable], inherited: Sequence[Expendable], bound: ArchiveBound, incoming_bytes: int
+) -> Trim:
     """Plan to make room for a new segment.
 
-    The newest run expires only if it exceeds the size limit by itself. Snapshots expire only along with a run.
+    The runs of earlier timelines, ``inherited``, expire first, but only by size. The newest run expires
+    only if it exceeds the size limit by itself. Snapshots expire only along with a run.
     """
     remaining_bytes = segment_bytes(files)
     if incoming_bytes > bound.size_bytes:  # no deletion would help
@@ -75,11 +108,15 @@ def plan_trim(files: Sequence[Expendable], bound: ArchiveBound, incoming_bytes: 
     for item in files:
         if item.segments:
             fits = remaining_bytes + (0 if item.is_newest_run else incoming_bytes) <= bound.size_bytes
-            if fits and (item.is_newest_run or not bound.has_aged(item.segments[-1])):
+            if fits and (item.is_newest_run or not _has_expired(item, files, bound)):
                 break
             remaining_bytes -= item.size_bytes
         expired.append(item)
     newest = next((item for item in files if item.is_newest_run), Expendable())
     is_large = newest.size_bytes > min(bound.size_bytes * _RUN_SIZE_SHARE, bound.size_bytes - incoming_bytes)
     is_old = any(bound.has_aged(one, _RUN_AGE_SHARE) for one in newest.segments if one.first_index <= one.last_index)
-    return Trim(expired if segment_bytes(expired) else [], remaining_bytes, is_large or is_old)
+    kept = list(inherited)
+    while kept and remaining_bytes + incoming_bytes + segment_bytes(kept) > bound.size_bytes:
+        del kept[0]
+    expired = [*inherited[: len(inherited) - len(kept)], *(expired if segment_bytes(expired) else ())]
+    return Trim(expired, remaining_bytes + segment_bytes(kept), is_large or is_old)

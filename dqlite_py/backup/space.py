@@ -189,14 +189,15 @@ class SpaceReclaimer:
         timeline, own, inventory = await self._list()
         kept, now = self._kept(inventory, own), self._replica.cluster_time()
         files = archive_bound.bounded_files(timeline, [one for one in own if one not in kept])
-        self._bounded_bytes = archive_bound.segment_bytes(files)
+        inherited = archive_bound.inherited_runs(inventory, timeline.cluster_id, self._destination.member_name)
+        self._bounded_bytes = archive_bound.segment_bytes([*inherited, *files])
         disk = await self._measure()
         limit_bytes, lasting_bytes = self._size_limit_bytes(disk), self._lasting_limit_bytes(disk)
         if inventory.is_forked(timeline.cluster_id):  # the archiver has stopped, and indexes do not order the files
             self._bounded_bytes = 0
             return 0
         bound = ArchiveBound(lasting_bytes, self._destination.history_s, now.unix_s if now.is_reliable else None)
-        expired, remaining_bytes, needs_base = archive_bound.plan_trim(files, bound, incoming_bytes)
+        expired, remaining_bytes, needs_base = archive_bound.plan_trim(files, inherited, bound, incoming_bytes)
         replacements = kept if any(one.snapshot for one in expired) else []
         if await run_in_backup_thread(partial(_first_damaged, replacements)) is not None:
             expired, needs_base = [one for one in expired if one.segments], True
