@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from typing import Final, NamedTuple, cast
 
 import apsw
 
 from dqlite_py.backup import rewind, scratch, storage
+from dqlite_py.backup.encryption import ENCRYPTED_SUFFIX
 from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot
 from dqlite_py.backup.merged_history import Version
 from dqlite_py.backup.replay import LogReplayer
 from dqlite_py.backup.restore import RestoreSource
 from dqlite_py.backup.segments import ArchivedEntry
 from dqlite_py.backup.snapshot_file import (
+    SNAPSHOT_SUFFIX,
     SnapshotOrigin,
     SnapshotRefused,
     ignore_progress,
@@ -117,13 +119,20 @@ def read_versions(
             yield Version(key, row_id >> store.MAIN_REVISION_SHIFT, created, lease, value or b"", view.compact_revision)
 
 
-def named_snapshots(inventory: BackupInventory) -> Iterator[ListedSnapshot]:
-    """Yield the snapshots whose file names the user has chosen. They are recognized by their content."""
+def named_snapshots(inventory: BackupInventory, warn: Callable[[str], None]) -> Iterator[ListedSnapshot]:
+    """Yield the snapshots whose file names the user has chosen. They are recognized by their content.
+
+    The directory may have any other files, so ``warn`` is called only for those with a snapshot's ending.
+    """
     for name, size_bytes in inventory.other_files:
-        if size_bytes >= _MIN_SNAPSHOT_BYTES and not name.startswith("."):
+        has_ending = name.removesuffix(ENCRYPTED_SUFFIX).endswith(SNAPSHOT_SUFFIX)
+        if (has_ending or size_bytes >= _MIN_SNAPSHOT_BYTES) and not name.startswith("."):
             path = os.path.join(inventory.location, name)
-            with suppress(SnapshotRefused):  # the directory may have any other files
+            try:
                 yield ListedSnapshot(SnapshotName(path, name, 0, size_bytes), read_summary(path))
+            except SnapshotRefused as error:
+                if has_ending:
+                    warn(error.reason)
 
 
 @contextmanager

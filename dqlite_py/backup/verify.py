@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 import apsw
 
 from dqlite_py.backup import scratch, snapshot_file
 from dqlite_py.backup.encryption import AgeIdentities, KeyRequired
-from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline
+from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, SegmentChain, Timeline
+from dqlite_py.backup.retention import BASE_TRIGGER
 from dqlite_py.backup.rewind import replay_from_snapshot
+from dqlite_py.backup.segments import to_ms
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotRefused
 from dqlite_py.backup.timeline_reader import TimelineReader
 from dqlite_py.sqlite.integrity import database_problems
@@ -67,6 +70,26 @@ def _verify_timeline(
         yield VerificationResult(
             timeline.cluster_id, newest.last_segment.name, newest.first_index, newest.last_index, problem
         )
+    for earlier, chain in pairwise(chains):
+        if _follows_lost_file(reader, chain):
+            first, last = earlier.last_index + 1, chain.first_index - 1
+            problem = f"the changes before this file, entries {first} to {last}, are missing"
+            yield VerificationResult(timeline.cluster_id, chain.segments[0].name, first, last, problem)
+
+
+def _follows_lost_file(reader: TimelineReader, chain: SegmentChain) -> bool:
+    """Return whether the gap before a chain is a lost file, which makes changes up to a later snapshot useless.
+
+    An archiver also leaves a gap after an outage. But it then saves a base snapshot, and its first
+    period begins with its first change instead of continuing that of an earlier file.
+    """
+    later = (one for one in reader.timeline.snapshots if one.origin.first_replay_index >= chain.first_index)
+    snapshot, first = next(later, None), chain.segments[0]
+    if snapshot is None or snapshot.origin.trigger == BASE_TRIGGER or snapshot.origin.index < chain.first_index:
+        return False
+    changes = reader.read_segment(first) if first.previous_mark else None
+    commit_s = next((change.unix_s for change in changes or () if change.data), None)
+    return first.period is not None and commit_s is not None and first.period.from_ms < to_ms(commit_s)
 
 
 def _restore(reader: TimelineReader, base: ListedSnapshot, last: int, following: ListedSnapshot | None) -> str:

@@ -161,7 +161,7 @@ class HistoryLoader:
         inventory = BackupLister(backup.path, backup.identities).list()
         for unreadable in inventory.unreadable:
             backup.warn(unreadable.error.reason)
-        for one in named_snapshots(inventory):
+        for one in named_snapshots(inventory, backup.warn):
             timeline = inventory.timeline(one.origin.cluster_id)
             inventory.timelines.setdefault(timeline.cluster_id, timeline).snapshots.append(one)
         target = backup.target or RecoveryTarget()
