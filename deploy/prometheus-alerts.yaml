@@ -110,7 +110,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot write backups ({{ $labels.operation }}) to --{{ $labels.destination }}"
+          summary: "Backups ({{ $labels.operation }}) of {{ $labels.instance }} in --{{ $labels.destination }} are failing"
           description: Run `dqlite-py status` for the error. Check that the destination is reachable, writable and not full.
       - alert: BackupOverdue
         expr: dqlite_backup_overdue == 1

@@ -88,11 +88,13 @@ class AdminHandlers:
         await self.replica.transfer_leadership(request.member_id)
         return pb.TransferLeadershipResponse()
 
-    async def _describe(self, _request: pb.DescribeRequest, call: CallContext) -> pb.DescribeResponse:
+    async def _describe(self, request: pb.DescribeRequest, call: CallContext) -> pb.DescribeResponse:
         """Return details of this member that etcd's Status call lacks, such as its peer
         connections, certificates, backups and disk space.
         """
         replica = self.replica
+        if request.check_backups:
+            await backup_health.check_backup_files(self.backups)
         may_hold = self.excluded_addresses or _has_virtual_ip_device()
         held = await asyncio.to_thread(_held, self.excluded_addresses) if may_hold else ()
         described = pb.DescribeResponse(

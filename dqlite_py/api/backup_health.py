@@ -6,6 +6,7 @@ the alerts always agree.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import time
@@ -28,6 +29,20 @@ SNAPSHOT_GRACE_ATTEMPTS: Final = 3
 SLOW_SNAPSHOT_BYTES_PER_S: Final = 3 << 20
 MAX_TEXT_LENGTH: Final = 1000
 REDACTED_ERROR: Final = "reason not shown"
+_PRIVATE_TEXTS: Final = (
+    "snapshot_error",
+    "archive_error",
+    "retention_error",
+    "given_up",
+    "restore_error",
+    "older_damage",
+    "check_error",
+)
+
+
+async def check_backup_files(backups: BackupHealth) -> None:
+    """Have all destinations checked, and wait briefly for the results."""
+    await asyncio.gather(*(request() for request in backups.audit_requests))
 
 
 def assess_backups(backups: BackupHealth, replica: Replica) -> list[BackupDestination]:
@@ -67,8 +82,13 @@ def _assess(setting: str, health: DestinationHealth, data_bytes: int, now_unix_s
         archive_lag_s=lag_s,
         archive_overdue=lag_s > ARCHIVE_GRACE_INTERVALS * health.archive_interval_s + ARCHIVE_GRACE_S,
         archive_error=_encodable(health.archive_error),
-        retention_error=_encodable(health.retention_error),
+        retention_error=_encodable(health.retention_error or health.audit.expiry_error),
         given_up=_encodable(health.given_up),
+        restore_error=_encodable(health.audit.restore_error),
+        older_damage=_encodable(health.audit.older_damage),
+        check_error=_encodable(health.audit.check_error),
+        history_short=health.audit.short_history_s is not None,
+        history_s=health.audit.short_history_s or 0,
     )
 
 
@@ -113,6 +133,6 @@ def redact_backup_details(described: DescribeResponse) -> None:
     """Remove backup paths, bucket names and error texts, which only administrators may see."""
     for destination in described.backup_destinations:
         destination.place = ""
-        for name in ("snapshot_error", "archive_error", "retention_error", "given_up"):
+        for name in _PRIVATE_TEXTS:
             if getattr(destination, name):
                 setattr(destination, name, REDACTED_ERROR)

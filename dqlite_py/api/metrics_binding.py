@@ -361,7 +361,7 @@ def _backups(backups: BackupHealth, replica: Replica) -> MetricGetters:
 
     return {
         "dqlite_backup_failures_total": failures,
-        "dqlite_backup_failing": flags("error", "snapshot", "archive", "retention"),
+        "dqlite_backup_failing": flags("error", "snapshot", "archive", "retention", "restore"),
         "dqlite_backup_overdue": flags("overdue", "snapshot", "archive"),
         "dqlite_backup_last_snapshot_timestamp_seconds": lambda: {
             (destination.setting,): destination.snapshot_unix_s for destination in assessed()

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Protocol
 
 from dqlite_py.backup import s3, segments, storage
 from dqlite_py.backup.destination import BackupDestination, confirmed_last_index, contradicts_log
+from dqlite_py.backup.fingerprints import content_digest
 from dqlite_py.backup.history import fingerprint_in_log, mark_in_log
 from dqlite_py.backup.inventory import BackupLister, Timeline, segment_end_ms
 from dqlite_py.backup.retention import BASE_TRIGGER
@@ -400,11 +401,14 @@ class LogArchiver:
 
         def write(_tick: Callable[[], None]) -> None:
             destination.mount.check()
+            if batch.changes and (recipients or self._is_bucket):
+                destination.fingerprints.record(segment.name, "content", content_digest(chunks))
             segments.write_segment(destination.location, segment, chunks)
 
         if self._is_bounded:
             await self._reclaimer.require_room_in_bound(segment.size_bytes)
         await run_in_backup_thread(write)
+        destination.written_segments.append(segment)
         self._idle = None if batch.changes else segment
         if not self._has_written:
             self._has_written = True

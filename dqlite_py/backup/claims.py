@@ -38,6 +38,11 @@ def is_claim_file(name: str) -> bool:
     return name.startswith(".") and name.endswith(_SUFFIX)
 
 
+def is_stop_marker(name: str) -> bool:
+    """Return whether a file in a destination is the marker of a stopping server, or an unfinished one."""
+    return name.startswith(_STOP_PREFIX)
+
+
 class _ClaimExpiry:
     """Tells the claim files of running servers from those of killed ones."""
 
@@ -169,7 +174,7 @@ class StopMarkerObserver:
             (os.path.join(inventory.location, name), size)
             for inventory in inventories
             for name, size in inventory.other_files
-            if name.startswith(_STOP_PREFIX)
+            if is_stop_marker(name)
         ]
         return await self._expiry.remove_expired(files, now_s)
 

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from typing import Final
 
 from dqlite_py.backup import snapshot_names, storage
 from dqlite_py.backup.encryption import AgeRecipients
+from dqlite_py.backup.fingerprints import Fingerprints
 from dqlite_py.backup.health import DestinationHealth
 from dqlite_py.backup.history import AppliedLog, applied_entry, fingerprint_in_log, mark_in_log, marks_differ
 from dqlite_py.backup.inventory import ListedSnapshot, Timeline, fork_marker_name
 from dqlite_py.backup.mounts import MountGuard
+from dqlite_py.backup.segments import ArchiveSegment
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.threads import run_in_backup_thread
+
+_UNAUDITED_SEGMENTS_MAX: Final = 1024
 
 
 @dataclass(slots=True)
@@ -26,9 +32,13 @@ class BackupDestination:
     recipients: AgeRecipients
     health: DestinationHealth
     mount: MountGuard  # check it before each listing and each new backup
+    fingerprints: Fingerprints
     history_s: float = 0.0  # the age limit of a bounded archive (``--snapshot-history``); 0 for any other
     # The archiver sets this when its changes have no snapshot to be replayed on.
     base_snapshot_needed: asyncio.Event = field(default_factory=asyncio.Event)
+    audit_needed: asyncio.Event = field(default_factory=asyncio.Event)
+    # The segments that this member has written since the last audit.
+    written_segments: deque[ArchiveSegment] = field(default_factory=lambda: deque(maxlen=_UNAUDITED_SEGMENTS_MAX))
     # If not 0, a snapshot at this index or a later one is needed, mostly to replace changes that take space.
     early_base_index: int = 0
     update_recipients: Callable[[], Awaitable[None]] | None = None  # set if they are inherited

@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from dqlite_py.config import SnapshotConfig
+
+
+class AuditResult(NamedTuple):
+    """The problems that the last check of a destination's files has found. An empty text means none."""
+
+    restore_error: str = ""  # why the newest snapshot, or a change after it, cannot be restored
+    older_damage: str = ""  # why a backup that a newer one supersedes cannot be restored
+    expiry_error: str = ""  # why a snapshot stays although it has expired
+    short_history_s: float | None = None  # the length of a bounded archive, if it is much too short
+    check_error: str = ""  # why the last check failed; the other fields are then those of an earlier one
 
 
 @dataclass(slots=True)
@@ -34,6 +46,7 @@ class DestinationHealth:
     retention_error: str = ""  # why old backups could not be deleted; empty after a success
     # Which backups this process recently deleted before they expired, for lack of space; or empty.
     given_up: str = ""
+    audit: AuditResult = field(default_factory=AuditResult)
 
 
 @dataclass(slots=True)
@@ -50,3 +63,5 @@ class BackupHealth:
     settings: SnapshotConfig = field(default_factory=SnapshotConfig)
     recipients: tuple[str, ...] = ()  # the public keys to which new backups are encrypted
     recipients_inherited_from: list[str] = field(default_factory=list)  # names of members
+    # Each function has the files of one destination checked, and waits briefly for the result.
+    audit_requests: list[Callable[[], Awaitable[None]]] = field(default_factory=list)

@@ -8,7 +8,7 @@ Nothing here needs a private key.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import combinations
@@ -362,9 +362,17 @@ class BackupLister:
 
         Blocks, and calls ``tick`` for each file. Raises SnapshotRefused if the listing fails.
         """
+        return self.describe(storage.list_files(self._location), tick)
+
+    def forget(self, names: Collection[str]) -> None:
+        """Discard the cached metadata of files that have changed."""
+        self._cache = {file: item for file, item in self._cache.items() if file[0] not in names}
+
+    def describe(self, files: Iterable[tuple[str, int]], tick: snapshot_file.Tick) -> BackupInventory:
+        """Return the backups among the files of a listing, which are given by name and size. Blocks."""
         cache: dict[tuple[str, int], ArchiveSegment | ListedSnapshot] = {}
         unreadable, other_files = [], []
-        for file in storage.list_files(self._location):
+        for file in files:
             tick()
             item = self._cache.get(file) or segments.parse_name(*file) or self._snapshot(*file)
             if item is None:

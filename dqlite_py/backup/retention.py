@@ -7,6 +7,7 @@ deleted. Neither is a file that cannot be identified as a backup.
 from __future__ import annotations
 
 import os
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from dqlite_py.backup.encryption import KeyRequired
 from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline, segment_end_ms
 from dqlite_py.backup.segments import ArchiveSegment, to_ms
 from dqlite_py.backup.snapshot_file import SnapshotRefused
+from dqlite_py.backup.snapshot_names import SnapshotName
 
 SCHEDULE_TRIGGER: Final = "schedule"
 BASE_TRIGGER: Final = "base"
@@ -121,11 +123,33 @@ def prune_automatic_backups(
     has_moved_on = any(_kind(snapshot) == "regular" for snapshot in to_delete)
     bases = [s for s in (own if has_moved_on else timeline.snapshots) if s not in to_delete]
     _delete_snapshots(to_delete, on_deleted)
-    if timeline.segments and (reason := _reason_to_keep_segments(inventory)):
-        raise SnapshotRefused(reason=reason)
     # A new base alone expires nothing: the base of older changes may be kept elsewhere.
-    if to_delete:
-        _delete_segments(inventory.location, obsolete_segments(timeline, bases), on_deleted)
+    old = obsolete_segments(timeline, bases) if to_delete else []
+    # Once the schedule has moved on, an unreadable snapshot that needs these changes has expired too.
+    if old and not has_moved_on and (reason := _reason_to_keep_segments(inventory)):
+        raise SnapshotRefused(reason=reason)
+    _delete_segments(inventory.location, old, on_deleted)
+
+
+def is_automatic(file: SnapshotName) -> bool:
+    """Return whether a snapshot has one of the names that servers choose."""
+    return file.series.startswith((f"{snapshot_names.SCHEDULED_PREFIX}-", f"{snapshot_names.BASE_PREFIX}-"))
+
+
+def reason_expired_snapshot_stays(inventory: BackupInventory, cluster_id: int, max_count: int) -> str:
+    """Return why a server keeps an automatic snapshot that has ``max_count`` newer ones; empty if it keeps none.
+
+    An unreadable snapshot is never deleted, because it may be the last one of another cluster.
+    """
+    snapshots = inventory.timeline(cluster_id).snapshots
+    times = [one.file.unix_s for one in snapshots if one.origin.trigger and _kind(one) == "regular"]
+    for file, error in inventory.unreadable:
+        if is_automatic(file) and sum(unix_s > file.unix_s for unix_s in times) >= max_count:
+            return (
+                f"{file.name} has expired, but is unreadable: {error.reason}. Remove it with "
+                f"`dqlite-py snapshot delete {shlex.quote(file.name)} --dir {shlex.quote(inventory.location)}`"
+            )
+    return ""
 
 
 def _reason_to_keep_segments(inventory: BackupInventory) -> str:
@@ -135,8 +159,7 @@ def _reason_to_keep_segments(inventory: BackupInventory) -> str:
     that snapshot may need them.
     """
     for file, error in inventory.unreadable:
-        is_automatic = file.series.startswith((f"{snapshot_names.SCHEDULED_PREFIX}-", f"{snapshot_names.BASE_PREFIX}-"))
-        if is_automatic or isinstance(error, KeyRequired):
+        if is_automatic(file) or isinstance(error, KeyRequired):
             return (
                 "archived changes are not deleted, because an unreadable snapshot may need them: "
                 f"{error.reason}. If the snapshot is damaged, remove it with `dqlite-py snapshot delete`"

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from dqlite_py.backup import retention, snapshot_names, storage
-from dqlite_py.backup.claims import UploadClaim
+from dqlite_py.backup.claims import UploadClaim, is_stop_marker
 from dqlite_py.backup.destination import (
     BackupDestination,
     confirmed_last_index,
@@ -52,6 +52,17 @@ def next_due_time_s(schedule: str, now_s: float) -> float:
     due: Iterator[datetime] = CronSim(schedule, datetime.fromtimestamp(now_s))
     # When daylight saving time ends, local times repeat, and the first occurrence may have passed.
     return next(due_s for one in due if (due_s := one.timestamp()) > now_s)
+
+
+def _is_abandoned(bucket: str, file: snapshot_names.SnapshotName, now_s: float) -> bool:
+    """Return whether a predecessor has stopped uploading this snapshot. Blocks; raises SnapshotRefused.
+
+    A bucket has no lock that would show the upload, and the two clocks may differ. But a stopping
+    server keeps its marker until the snapshot exists, so a new listing has one of the two.
+    """
+    if now_s - file.unix_s <= _ABANDONED_AFTER_S:
+        return False
+    return not any(name == file.name or is_stop_marker(name) for name, _ in storage.list_files(bucket))
 
 
 @dataclass(eq=False)
@@ -130,6 +141,7 @@ class SnapshotScheduler:
             else:
                 self._due_s, self._failures_in_a_row, self._denials_in_a_row = None, 0, 0
                 self._health.snapshot_error, self._health.snapshot_due_unix_s = "", 0.0
+                self._destination.audit_needed.set()
                 await self._wait(None)
 
     def _report(self, error: DqliteError) -> None:
@@ -228,11 +240,9 @@ class SnapshotScheduler:
 
         def is_own(name: str) -> bool:
             file = snapshot_names.parse_name(location, name)
-            if file is None:
+            if file is None or not own & {file.series, snapshot_names.without_timeline(file.series)}:
                 return False
-            # A predecessor may still be uploading its last snapshot, and a bucket has no lock that would show it.
-            is_abandoned = not is_s3_url(location) or now_s - file.unix_s > _ABANDONED_AFTER_S
-            return file.series in own or (is_abandoned and snapshot_names.without_timeline(file.series) in own)
+            return file.series in own or not is_s3_url(location) or _is_abandoned(location, file, now_s)
 
         storage.create_destination(location)
         storage.probe_destination(location)

@@ -1,4 +1,4 @@
-"""The backup tasks of one server: a scheduler, an archiver and a space reclaimer for each destination."""
+"""The backup tasks of one server: a scheduler, an archiver, a space reclaimer and an auditor for each destination."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from typing import Final
 
 from dqlite_py.backup import overlap
 from dqlite_py.backup.archiver import LogArchiver, Revisions
+from dqlite_py.backup.auditor import BackupAuditor
 from dqlite_py.backup.claims import CLAIM_EXPIRY_S, StopMarker
 from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import AgeRecipients, parse_recipients
+from dqlite_py.backup.fingerprints import FINGERPRINTS_SUFFIX, Fingerprints
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.inventory import BackupInventory
 from dqlite_py.backup.mounts import MOUNT_FILES, MountGuard
@@ -66,7 +68,7 @@ class BackupService:
         self._auto_restores, self._is_founding = auto_restores, is_founding
         self.may_serve = asyncio.Event()  # no client may write before this is set
         self._has_recipients = asyncio.Event()
-        self._maintaining: list[asyncio.Task[None]] = []  # the schedulers and the reclaimers
+        self._maintaining: list[asyncio.Task[None]] = []  # all but the archivers
         self._sampler = CommitSampler(replica, health)
         self._schedulers: list[SnapshotScheduler] = []
         self._reclaimers: list[SpaceReclaimer] = []
@@ -88,6 +90,8 @@ class BackupService:
                     destination, replica, self._sampler, reclaimer, clock, self._retain_log, revisions
                 )
                 self._archivers.append(archiver)
+        self._auditors = [BackupAuditor(one, replica, config.retention, clock) for one in destinations]
+        health.audit_requests += [auditor.refresh for auditor in self._auditors]
         for mirror in destinations[1:]:
             mirror.check_new_timeline = self._require_first_snapshot
         health.settings = config
@@ -116,6 +120,7 @@ class BackupService:
                 return
             self._maintaining += [tasks.create_task(mirror.run()) for mirror in mirrors]
             self._maintaining += [tasks.create_task(reclaimer.run()) for reclaimer in self._reclaimers]
+            self._maintaining += [tasks.create_task(auditor.run()) for auditor in self._auditors]
             for archiver, location in zip(self._archivers, self._places, strict=False):
                 self._archiving[tasks.create_task(archiver.run(self._stopping))] = location
             if self._archivers:
@@ -251,10 +256,16 @@ def _destinations(
     places: list[str], config: SnapshotConfig, member: MemberConfig, recipients: AgeRecipients
 ) -> list[BackupDestination]:
     """Return the destinations of a member. Only the first one gets the archive of ``--snapshot-history``."""
-    records = [DestinationHealth(place, archive_interval_s=config.archive_interval_s) for place in places]
     first, *mirrors = (
-        BackupDestination(place, member.name, recipients, record, MountGuard(place, Path(member.data_dir, file)))
-        for place, record, file in zip(places, records, MOUNT_FILES.values(), strict=False)
+        BackupDestination(
+            place,
+            member.name,
+            recipients,
+            DestinationHealth(place, archive_interval_s=config.archive_interval_s),
+            MountGuard(place, Path(member.data_dir, mount_file)),
+            Fingerprints(place, Path(member.data_dir, setting + FINGERPRINTS_SUFFIX)),
+        )
+        for place, (setting, mount_file) in zip(places, MOUNT_FILES.items(), strict=False)
     )
     if config.keeps_history:
         first.history_s, first.health.archive_interval_s = config.history_s, config.primary_archive_interval_s

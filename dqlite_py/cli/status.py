@@ -63,7 +63,8 @@ def command(cluster: bool, ok_to_stop: bool, endpoints: str, tls: ClientTlsOptio
     remains without any one of them. Other problems, such as different versions, are ignored.
     """
     cluster = cluster or ok_to_stop
-    first = with_local_causes(survey_cluster(parse_endpoints(endpoints, tls), tls, all_members=cluster))
+    targets = parse_endpoints(endpoints, tls)
+    first = with_local_causes(survey_cluster(targets, tls, all_members=cluster, checks_backups=not ok_to_stop))
     if cluster and not first.reports:
         from dqlite_py.cli.known_members import with_known_members  # a running service does not need this module
 
@@ -214,6 +215,10 @@ def _backup_row(destination: admin_pb2.BackupDestination) -> dict[str, Any]:
         "archive_error": destination.archive_error or None,
         "retention_error": destination.retention_error or None,
         "given_up": destination.given_up or None,
+        "restore_error": destination.restore_error or None,
+        "older_damage": destination.older_damage or None,
+        "check_error": destination.check_error or None,
+        "history_short": destination.history_short,
     }
 
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from dqlite_py.cli.diagnosis import RUN_STATUS_ADVICE, fetch_server_certificate
@@ -20,14 +21,18 @@ MAX_PARALLEL_QUERIES: Final = 16
 MAX_DISCOVERY_ROUNDS: Final = 3  # each can discover members that the previous one did not list
 
 
-def survey_cluster(targets: Sequence[ServerTarget], tls: ClientTlsOptions, *, all_members: bool) -> ClusterView:
+def survey_cluster(
+    targets: Sequence[ServerTarget], tls: ClientTlsOptions, *, all_members: bool, checks_backups: bool = False
+) -> ClusterView:
     """Query the status of the servers at ``targets`` in parallel, and return the combined results.
 
     If ``all_members`` is true, also query every other member in those servers' member lists.
+    With ``checks_backups``, each server first checks its backup files, which may take a second.
     """
     taken_s = time.monotonic()
-    view = _build_view(taken_s, _in_parallel(_query_server, [ServerConnection(one) for one in targets]))
-    return _with_others(view, tls) if all_members else view
+    query = partial(_query_server, checks_backups=checks_backups)
+    view = _build_view(taken_s, _in_parallel(query, [ServerConnection(one) for one in targets]))
+    return _with_others(view, tls, checks_backups=checks_backups) if all_members else view
 
 
 def survey_voters(targets: list[ServerTarget], tls: ClientTlsOptions) -> ClusterView:
@@ -59,7 +64,7 @@ def refresh_survey(view: ClusterView, tls: ClientTlsOptions, *, all_members: boo
     return _with_others(view, tls) if all_members else view
 
 
-def _with_others(view: ClusterView, tls: ClientTlsOptions) -> ClusterView:
+def _with_others(view: ClusterView, tls: ClientTlsOptions, *, checks_backups: bool = False) -> ClusterView:
     """Query the status of the cluster's members that have not been queried yet.
 
     ``view`` holds the responses so far, which include member lists. Return a view with the new
@@ -76,7 +81,7 @@ def _with_others(view: ClusterView, tls: ClientTlsOptions) -> ClusterView:
         connections = [
             [ServerConnection(at) for url in member.clientURLs for at in parse_endpoints(url, tls)] for member in others
         ]
-        queried = _in_parallel(_query_member, others, connections)
+        queried = _in_parallel(partial(_query_member, checks_backups=checks_backups), others, connections)
         view = _build_view(view.taken_at_s, [*view.reports, *view.unreachable, *queried])
     return view
 
@@ -94,13 +99,15 @@ def _in_parallel(work: Callable[..., R], *arguments: Iterable[Any]) -> list[R]:
         return list(pool.map(work, *arguments))
 
 
-def _query_server(connection: ServerConnection, known: ServerReport | None = None) -> ServerReport | UnreachableServer:
+def _query_server(
+    connection: ServerConnection, known: ServerReport | None = None, *, checks_backups: bool = False
+) -> ServerReport | UnreachableServer:
     target = connection.target
     try:
         with connection as server:
             status = server.call(rpc_pb2.StatusRequest())
             members = _members(server)
-            described = _describe(server)
+            described = _describe(server, admin_pb2.DescribeRequest(check_backups=checks_backups))
     except ServerCallFailed as error:
         return UnreachableServer(target, error.cause, "" if error.remedy == RUN_STATUS_ADVICE else error.remedy)
     except CallRefused as error:
@@ -123,10 +130,12 @@ def _server_certificate(target: ServerTarget) -> admin_pb2.DatedFile | None:
     )
 
 
-def _query_member(member: rpc_pb2.Member, connections: Sequence[ServerConnection]) -> ServerReport | UnreachableServer:
+def _query_member(
+    member: rpc_pb2.Member, connections: Sequence[ServerConnection], *, checks_backups: bool
+) -> ServerReport | UnreachableServer:
     """Query a member at the first of its client URLs that responds."""
     for connection in connections:
-        result = _query_server(connection)
+        result = _query_server(connection, checks_backups=checks_backups)
         if isinstance(result, ServerReport):
             break
     if isinstance(result, ServerReport) and result.member_id != member.ID:
@@ -135,14 +144,14 @@ def _query_member(member: rpc_pb2.Member, connections: Sequence[ServerConnection
     return result
 
 
-def _describe(server: ServerConnection) -> admin_pb2.DescribeResponse | None:
+def _describe(server: ServerConnection, request: admin_pb2.DescribeRequest) -> admin_pb2.DescribeResponse | None:
     """Return a server's response to Admin.Describe, which covers certificates and backups.
 
     Return None if the server does not implement the call, as with etcd. Return an empty response
     after any other failure.
     """
     try:
-        return cast(admin_pb2.DescribeResponse, server.call(admin_pb2.DescribeRequest()))
+        return cast(admin_pb2.DescribeResponse, server.call(request))
     except ServerCallFailed as error:
         return None if error.is_unimplemented else admin_pb2.DescribeResponse()
 

@@ -214,7 +214,9 @@ METRIC_FAMILIES: Mapping[str, MetricFamily] = {
         "operation",
     ),
     "dqlite_backup_failing": _gauge(
-        "Whether the last backup attempt failed (1) or not (0).", "destination", "operation"
+        "Whether the last backup attempt failed, or the newest backup cannot be restored (1) or not (0).",
+        "destination",
+        "operation",
     ),
     "dqlite_backup_overdue": _gauge(
         "Whether a snapshot or the change archive is overdue (1) or not (0).", "destination", "operation"

@@ -161,12 +161,17 @@ Global___OverviewResponse: _TypeAlias = OverviewResponse  # noqa: Y015
 class DescribeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    CHECK_BACKUPS_FIELD_NUMBER: _builtins.int
+    check_backups: _builtins.bool
+    """Check the backup files first. The server limits how often it does so, and waits at most a second for the result."""
     def __init__(
         self,
+        *,
+        check_backups: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_backups", b"check_backups"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -622,6 +627,11 @@ class BackupDestination(_message.Message):
     SETTING_FIELD_NUMBER: _builtins.int
     GIVEN_UP_FIELD_NUMBER: _builtins.int
     ARCHIVE_START_UNIX_S_FIELD_NUMBER: _builtins.int
+    RESTORE_ERROR_FIELD_NUMBER: _builtins.int
+    OLDER_DAMAGE_FIELD_NUMBER: _builtins.int
+    CHECK_ERROR_FIELD_NUMBER: _builtins.int
+    HISTORY_SHORT_FIELD_NUMBER: _builtins.int
+    HISTORY_S_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """Empty for users without the role root, who also get a placeholder for each error text."""
     snapshot_unix_s: _builtins.float
@@ -646,6 +656,15 @@ class BackupDestination(_message.Message):
     """The backups that this member deleted within the last day for lack of disk space; otherwise empty."""
     archive_start_unix_s: _builtins.float
     """Unix seconds from which on the archive has every change; 0 if it has no base snapshot, and before 0.6.0."""
+    restore_error: _builtins.str
+    """Why the newest snapshot, or a change after it, cannot be restored. This and the following are unset before 0.7.0."""
+    older_damage: _builtins.str
+    """Why a backup that a newer one supersedes cannot be restored."""
+    check_error: _builtins.str
+    """Why the last check of the files failed."""
+    history_short: _builtins.bool
+    """Whether the archive reaches back much less than --snapshot-history, and if so, how far."""
+    history_s: _builtins.float
     def __init__(
         self,
         *,
@@ -662,10 +681,15 @@ class BackupDestination(_message.Message):
         setting: _builtins.str = ...,
         given_up: _builtins.str = ...,
         archive_start_unix_s: _builtins.float = ...,
+        restore_error: _builtins.str = ...,
+        older_damage: _builtins.str = ...,
+        check_error: _builtins.str = ...,
+        history_short: _builtins.bool = ...,
+        history_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_error", b"archive_error", "archive_interval_s", b"archive_interval_s", "archive_lag_s", b"archive_lag_s", "archive_overdue", b"archive_overdue", "archive_start_unix_s", b"archive_start_unix_s", "given_up", b"given_up", "place", b"place", "retention_error", b"retention_error", "setting", b"setting", "snapshot_delay_s", b"snapshot_delay_s", "snapshot_error", b"snapshot_error", "snapshot_overdue", b"snapshot_overdue", "snapshot_unix_s", b"snapshot_unix_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_error", b"archive_error", "archive_interval_s", b"archive_interval_s", "archive_lag_s", b"archive_lag_s", "archive_overdue", b"archive_overdue", "archive_start_unix_s", b"archive_start_unix_s", "check_error", b"check_error", "given_up", b"given_up", "history_s", b"history_s", "history_short", b"history_short", "older_damage", b"older_damage", "place", b"place", "restore_error", b"restore_error", "retention_error", b"retention_error", "setting", b"setting", "snapshot_delay_s", b"snapshot_delay_s", "snapshot_error", b"snapshot_error", "snapshot_overdue", b"snapshot_overdue", "snapshot_unix_s", b"snapshot_unix_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

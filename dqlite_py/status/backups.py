@@ -1,21 +1,28 @@
-"""Diagnosis of backup problems for the cluster status: failed attempts, overdue snapshots and a
-lagging change archive.
+"""Diagnosis of backup problems for the cluster status: failed attempts, overdue snapshots, a
+lagging change archive, and backups that cannot be restored.
 """
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
 from dqlite_py.pb.admin_pb2 import BackupDestination, DescribeResponse
 from dqlite_py.status.formatting import format_duration
-from dqlite_py.status.problem import Finding, Severity
+from dqlite_py.status.problem import Finding, Severity, without_markup
 from dqlite_py.system.escaping import printable
 
 ACCESS_REMEDY: Final = "if the error names no remedy, check that the destination is reachable, writable and not full"
 STALL_REMEDY: Final = "check that the destination responds and that the cluster has a leader"
-DELETE_REMEDY: Final = "check that the server may list, read and delete files there"
+DELETE_REMEDY: Final = "if the error names no remedy, check that the server may list, read and delete files there"
 SPACE_REMEDY: Final = "give the backups a larger or separate disk, or keep fewer of them (--snapshot-retention)"
+OLDER_DAMAGE_REMEDY: Final = "the newest backup does not need the file. `dqlite-py snapshot verify` tests all backups"
+HISTORY_REMEDY: Final = (
+    "raise --snapshot-retention if the kept snapshots span less than that period, or else give the backups more disk "
+    "space; the archive then grows again. To accept its length, lower --snapshot-history"
+)
 REDACTED_DETAILS_HINT: Final = "For details, see the server's log, or run `dqlite-py status` as the cluster's root user"
 
 
@@ -30,6 +37,7 @@ class _Problem(NamedTuple):
     reason: str = ""
     delay_label: str = ""
     severity: Severity = Severity.CRITICAL
+    is_advisory: bool = False
 
 
 def backup_findings(members: Iterable[tuple[str, DescribeResponse]]) -> Iterator[Finding]:
@@ -50,7 +58,8 @@ def backup_findings(members: Iterable[tuple[str, DescribeResponse]]) -> Iterator
         if any(problem.reason != first.reason for problem in problems):
             reason += f" (on {names[0]})"
         headline = f"{summary} on {', '.join(names)}{delay}"
-        yield Finding(f"{headline}: {reason}" if reason else headline, first.remedy, first.severity)
+        text = f"{headline}: {reason}" if reason else headline
+        yield Finding(text, first.remedy, first.severity, is_advisory=first.is_advisory)
 
 
 def _problems(described: DescribeResponse) -> Iterator[tuple[_Problem, float]]:
@@ -87,3 +96,24 @@ def _of_destination(destination: BackupDestination) -> Iterator[tuple[_Problem, 
     if destination.given_up:
         summary = f"backups in {place} were deleted early for lack of disk space"
         yield _Problem(summary, SPACE_REMEDY, destination.given_up, severity=Severity.WARNING), 0
+    yield from _of_stored_files(destination, place)
+
+
+def _of_stored_files(destination: BackupDestination, place: str) -> Iterator[tuple[_Problem, float]]:
+    warning = partial(_Problem, severity=Severity.WARNING)
+    if destination.restore_error:
+        directory = without_markup(shlex.quote(place)) if destination.place else "DESTINATION"
+        remedy = (
+            "put back an intact copy that the server can read, or save a new snapshot with "
+            f"`dqlite-py snapshot save --dir {directory}`, adding --recipient if the backups are encrypted"
+        )
+        yield _Problem(f"the newest backup in {place} cannot be restored", remedy, destination.restore_error), 0
+    if destination.history_short:
+        summary = f"the archive in {place} is much shorter than --snapshot-history"
+        yield warning(summary, HISTORY_REMEDY, delay_label="it reaches back"), destination.history_s
+    if destination.older_damage:
+        summary = f"an older backup in {place} cannot be restored"
+        yield warning(summary, OLDER_DAMAGE_REMEDY, destination.older_damage, is_advisory=True), 0
+    if destination.check_error and not (destination.snapshot_error or destination.archive_error):
+        summary = f"the backups in {place} could not be checked"
+        yield warning(summary, ACCESS_REMEDY, destination.check_error, is_advisory=True), 0

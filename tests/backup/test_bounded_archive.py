@@ -101,6 +101,53 @@ def test_changes_expire_by_age_without_any_scheduled_snapshot(tmp_path: Path) ->
     site.assert_recoverable(tmp_path)
 
 
+@pytest.mark.parametrize("error_s", [-1e7, 1e7], ids=["behind", "ahead"])
+def test_a_wrong_clock_expires_no_changes(tmp_path: Path, error_s: float) -> None:
+    site = Site(tmp_path, history_s=3600)
+    site.write(3)
+    before, true_error_s = set(segments_in(tmp_path)), site.member.clock_error_s
+
+    def save() -> None:
+        site.member.write_snapshot(str(tmp_path / f"base-n1-{int(site.member.now_s())}.zip"), "base")
+
+    site.member.clock_error_s = lambda elapsed_s: true_error_s(elapsed_s) + (error_s if elapsed_s < 25 else 0)
+    site.write(5, then=save)
+    assert {one for one in before if one.first_index <= one.last_index} <= set(segments_in(tmp_path))
+
+
+def test_the_archive_of_an_earlier_timeline_counts_towards_the_size_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archive_bound, "MAX_ARCHIVE_BYTES", 40_000)
+    site = Site(tmp_path)
+    site.write(6)
+    old, snapshots = set(segments_in(tmp_path)), set(tmp_path.glob("*.zip"))
+    site.member.branch_origin = site.member.cluster_id, site.member.applied_index
+    site.member.cluster_id += 1
+    site.write(1)
+    assert old <= set(segments_in(tmp_path))
+    sizes = []
+    site.write(12, then=lambda: sizes.append(archive_bytes(tmp_path)))
+    assert max(sizes) <= 40_000
+    assert old.isdisjoint(segments_in(tmp_path))
+    assert snapshots <= set(tmp_path.glob("*.zip"))
+
+
+def test_a_history_that_the_size_limit_cuts_short_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archive_bound, "MAX_ARCHIVE_BYTES", 20_000)
+    site = Site(tmp_path, history_s=600)
+    assert 0 < site.write(40).audit.short_history_s < 150
+
+
+def test_a_young_or_just_extended_history_is_not_short(tmp_path: Path) -> None:
+    site = Site(tmp_path, history_s=100)
+    lengths = set()
+    for history_s in (100, 48 * 3600):
+        site.config = replace(site.config, history_s=history_s)
+        site.write(16, every_s=50, then=lambda: lengths.add(site.member.health.destinations[0].audit.short_history_s))
+    assert lengths == {None}
+
+
 def test_the_bound_spares_the_archive_of_snapshot_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(archive_bound, "MAX_ARCHIVE_BYTES", 20_000)
     site = Site(tmp_path / "backup", archive_interval_s=5)

@@ -17,6 +17,7 @@ import pytest
 from dqlite_py.backup import storage
 from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import AgeRecipients
+from dqlite_py.backup.fingerprints import Fingerprints
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.mounts import MountGuard
 from dqlite_py.backup.recipients import CALL_TIMEOUT_S, INHERITED_RECIPIENTS_FILE, POLL_INTERVAL_S, ClusterRecipients
@@ -94,6 +95,7 @@ class SimulatedMember:
                 own,
                 DestinationHealth(""),
                 MountGuard(str(self.directory), self.directory / "mount"),
+                Fingerprints("", Path()),
             )
             recipients = ClusterRecipients(replica, own, str(self.directory), [self.destination], BackupHealth())  # type: ignore[arg-type]
             await recipients.start()

@@ -118,14 +118,40 @@ def test_a_clock_that_was_years_ahead_does_not_block_snapshots(tmp_path: Path) -
     assert health.snapshot_unix_s == NOON_S + 120
 
 
-def test_a_failure_of_retention_is_reported_and_saves_no_more_snapshots(tmp_path: Path) -> None:
+def test_a_failure_of_retention_is_reported_and_saves_no_more_snapshots(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(path: str) -> None:
+        raise SnapshotRefused(reason=f"cannot delete {path}")
+
+    monkeypatch.setattr("dqlite_py.backup.snapshot_file.delete_snapshot", refuse)
+    member = FakeBackupMember()
+    health = run_schedule(tmp_path, member, 3)
+    assert (len(member.saved), health.snapshot_failures, health.retention_failures) == (3, 0, 1)
+    assert member.saved[0] in health.retention_error
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_the_sidecar_of_a_stopping_predecessor_stays_whatever_the_clock_says(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stopping: bool
+) -> None:
+    monkeypatch.setattr("dqlite_py.backup.schedule.is_s3_url", lambda _: True)  # no lock shows the upload
+    (sidecar := tmp_path / f"base-n1-{1:016x}-{int(NOON_S) - 7200}.zip.age.json").touch()
+    if is_stopping:
+        (tmp_path / ".stopping-1.claim").touch()
+    run_schedule(tmp_path, FakeBackupMember(), 0)
+    assert sidecar.exists() == is_stopping
+
+
+def test_an_unreadable_snapshot_expires_with_its_changes_but_is_only_reported(tmp_path: Path) -> None:
     (tmp_path / "scheduled-n1-5.zip").write_bytes(b"damaged")
-    (tmp_path / "n1-7-1-2-3.changes").touch()  # the damaged snapshot may need it
-    before, member = names(tmp_path), FakeBackupMember()
-    health = run_schedule(tmp_path, member, 1)
-    assert (len(member.saved), health.snapshot_failures, health.retention_failures) == (1, 0, 1)
-    assert "scheduled-n1-5.zip" in health.retention_error
-    assert before < names(tmp_path)
+    (changes := tmp_path / "n1-7-1-2-3.changes").touch()
+    member = FakeBackupMember()
+    assert (run_schedule(tmp_path, member, 1).audit.expiry_error, changes.exists()) == ("", True)
+    member.clock_error_s = lambda _elapsed_s: 70.0
+    health = run_schedule(tmp_path, member, 2)
+    assert "snapshot delete scheduled-n1-5.zip" in health.audit.expiry_error
+    assert names(tmp_path) == {"scheduled-n1-5.zip", *member.saved[-2:]}
 
 
 @pytest.mark.parametrize("outage_s", [1, 60], ids=["ended", "lasting"])

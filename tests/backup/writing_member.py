@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import tempfile
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from random import Random
+from typing import Any
 
 from dqlite_py.backup import snapshot_file
+from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeRecipients
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.history import mark_in_log
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin
@@ -18,7 +21,7 @@ from dqlite_py.raft import Entry, EntryKind, LogCompacted
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch
-from tests.backup.fake_member import CLUSTER, FakeBackupMember
+from tests.backup.fake_member import FakeBackupMember
 
 PAGE = snapshot_file.PAGE_BYTES
 DATABASES = {"a": 2, "b": 3}  # with the indexes that created them
@@ -94,20 +97,23 @@ class WritingMember(FakeBackupMember):
     def snapshot_mark(self) -> int:
         return mark_in_log(self, len(self.log))
 
-    async def save(self, path: str, trigger: str, _recipients: object, *, stale: bool) -> SnapshotManifest:
+    async def save(self, path: str, trigger: str, recipients: Any, *, stale: bool) -> SnapshotManifest:
         await asyncio.sleep(0.1)
-        return self.write_snapshot(path, trigger, stale=stale)
+        return self.write_snapshot(path, trigger, stale=stale, recipients=recipients)
 
-    def write_snapshot(self, path: str, trigger: str, *, stale: bool = False) -> SnapshotManifest:
-        position = CLUSTER, len(self.log), self.log[-1].term, self.now_s()
+    def write_snapshot(
+        self, path: str, trigger: str, *, stale: bool = False, recipients: AgeRecipients = NO_RECIPIENTS
+    ) -> SnapshotManifest:
+        position = self.cluster_id, len(self.log), self.log[-1].term, self.now_s()
         origin = SnapshotOrigin("", *position, stale=stale, trigger=trigger, history_mark=self.snapshot_mark())
+        origin = replace(origin, parent_cluster_id=self.branch_origin[0], branch_index=self.branch_origin[1])
         with tempfile.TemporaryDirectory() as scratch:
             snapshot_file.create_database(f"{scratch}/etcd")
             sources = [DatabaseSource("etcd", f"{scratch}/etcd", creation_index=1)]
             for name, content in self.files().items():
                 Path(scratch, name).write_bytes(content)
                 sources.append(DatabaseSource(name, f"{scratch}/{name}", creation_index=DATABASES[name]))
-            manifest = snapshot_file.write_snapshot(path, origin, sources)
+            manifest = snapshot_file.write_snapshot(path, origin, sources, recipients=recipients)
         self.saved.append(Path(path).name)
         return manifest
 

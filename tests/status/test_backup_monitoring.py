@@ -1,19 +1,26 @@
-"""Real servers report a failing backup destination everywhere, until it recovers."""
+"""Real servers report a failing destination or a damaged backup everywhere, until it recovers."""
 
 from __future__ import annotations
 
 import json
+import os
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from dqlite_py.backup import segments, storage
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
+from harness.bucket import BUCKET, BucketServer, why_no_bucket
+from harness.ports import free_ports
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options
+from tests.backup.destination_model import new_key
 from tests.kit.clients.scraping import page, scrape
+from tests.kit.requirements import Requirement, requires
 
 pytestmark = pytest.mark.process
 Capture = pytest.CaptureFixture[str]
@@ -99,6 +106,43 @@ def test_a_failing_mirror_is_reported_until_it_recovers(tmp_path: Path, capsys: 
         make_available(mirror)
         login = "--user=root:password"
         eventually(lambda: status(capsys, server, login)[0] == 0, "recovery", 60, poll_s=0.2)
+
+
+@pytest.fixture
+def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    requires(Requirement("s3-server", why_no_bucket))
+    with BucketServer(tmp_path / "seaweed", free_ports(), {}) as server:
+        for name, value in (server.environment() | {"KIT_STARTS": "whole"}).items():
+            monkeypatch.setenv(name, value)
+        yield f"s3://{BUCKET}/edge"
+
+
+@pytest.mark.parametrize("kind", ["directory", pytest.param("bucket", marks=pytest.mark.long)])
+def test_damaged_encrypted_changes_fail_status_until_they_are_repaired(
+    tmp_path: Path, capsys: Capture, request: pytest.FixtureRequest, kind: str
+) -> None:
+    place = request.getfixturevalue("bucket") if kind == "bucket" else str(tmp_path / "backup")
+    flags = (f"--snapshot-dir={place}", "--snapshot-changes=1s", f"--snapshot-recipients={new_key()[0][0]}")
+    with Cluster(size=1, options=Options(extra=flags)) as cluster:
+        (server,) = cluster.start().members
+        eventually(lambda: has_snapshot(server, "snapshot-dir"), "the base snapshot", 60)
+        server.client.put(b"key", b"value")
+        index = server.client.status().raftAppliedIndex
+
+        def newest() -> str:
+            listed = filter(None, (segments.parse_name(*file) for file in storage.list_files(place)))
+            return next((one.name for one in listed if one.first_index <= index <= one.last_index), "")
+
+        eventually(newest, "the write to be archived", 60)
+        content = storage.read_bytes(path := os.path.join(place, newest()))
+        storage.store_bytes(path, [content[:-1], bytes([content[-1] ^ 1])])
+        eventually(lambda: path in status(capsys, server)[2], "the finding", 120, poll_s=0.5)
+        code, row, _ = status(capsys, server)
+        assert (code, path in row["backups"][0]["restore_error"]) == (1, True)
+        assert scrape(server).of("dqlite_backup_failing", operation="restore") == 1
+        assert place not in page(server, "/status/now")[1]
+        storage.store_bytes(path, [content])
+        eventually(lambda: status(capsys, server)[0] == 0, "the end of the finding", 120, poll_s=0.5)
 
 
 @pytest.mark.long

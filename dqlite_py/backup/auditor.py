@@ -1,0 +1,126 @@
+"""The task that checks whether the backups in one destination could be restored, and reports it for `status`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from dqlite_py.backup import assessment, retention, s3
+from dqlite_py.backup.assessment import HistoryGauge, KnownBackups
+from dqlite_py.backup.destination import BackupDestination
+from dqlite_py.backup.file_checker import FileCheck, FileChecker
+from dqlite_py.backup.health import AuditResult
+from dqlite_py.backup.snapshot_file import SnapshotRefused, Tick
+from dqlite_py.backup.threads import run_in_backup_thread
+from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
+from dqlite_py.replica.replica import Replica
+from dqlite_py.seams import Clock
+
+RESULT_TIMEOUT_S: Final = 1.0  # for which a request waits for a new result
+_CONTINUE_DELAY_S: Final = 10.0  # after a check that has left files unread
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _Delay:
+    """A time between two checks, which grows with the cost of a listing."""
+
+    fixed_s: float
+    per_file_s: float
+
+    def for_files(self, count: int) -> float:
+        return self.fixed_s + self.per_file_s * count
+
+
+# The shortest and the longest time between two checks.
+_DIRECTORY_DELAYS: Final = _Delay(0.1, 0.001), _Delay(300.0, 0.1)
+_BUCKET_DELAYS: Final = _Delay(10.0, 1.0), _Delay(3600.0, 10.0)
+
+
+@dataclass(eq=False)
+class BackupAuditor:
+    """Checks a destination after each snapshot, on request, and at long intervals. It changes no backup."""
+
+    _destination: BackupDestination
+    _replica: Replica
+    _retention_count: int
+    _clock: Clock
+
+    def __post_init__(self) -> None:
+        location = self._destination.location
+        self._checker = FileChecker(location, self._destination.fingerprints)
+        self._known, self._gauge = KnownBackups(), HistoryGauge(self._destination.history_s)
+        self._shortest, self._longest = _BUCKET_DELAYS if s3.is_s3_url(location) else _DIRECTORY_DELAYS
+        self._file_count, self._is_complete = 0, True
+        self._allowed_at_s: float | None = None  # None until ``run`` is called
+        self._next_done = asyncio.Event()  # is set when the next check that begins has ended
+
+    async def refresh(self) -> None:
+        """Request a check, and wait briefly for its result unless the previous one was too recent."""
+        self._destination.audit_needed.set()
+        if self._allowed_at_s is not None and self._allowed_at_s - self._clock.now_s() < RESULT_TIMEOUT_S:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RESULT_TIMEOUT_S):
+                    await self._next_done.wait()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        needed, self._allowed_at_s = self._destination.audit_needed, self._clock.now_s()
+        while True:
+            delay_s = self._longest.for_files(self._file_count) if self._is_complete else _CONTINUE_DELAY_S
+            with suppress(TimeoutError):
+                async with asyncio.timeout(delay_s):
+                    await needed.wait()
+            await asyncio.sleep(self._allowed_at_s - self._clock.now_s())
+            needed.clear()
+            done, self._next_done = self._next_done, asyncio.Event()
+            await self._audit()
+            self._allowed_at_s = self._clock.now_s() + self._shortest.for_files(self._file_count)
+            done.set()
+
+    async def _audit(self) -> None:
+        destination, replica, previous = self._destination, self._replica, self._destination.health.audit
+        self._known.add_segments(destination.written_segments)
+        destination.written_segments.clear()
+        work = partial(self._check, replica.cluster_id, replica.applied_index, replica.cluster_time())
+        try:
+            result = await run_in_backup_thread(partial(work, self._clock.now_s()))
+        except SnapshotRefused as error:  # an outage says nothing about the files, so the findings stay
+            result, self._is_complete = previous._replace(check_error=error.reason), True
+        destination.health.audit = result
+        if result.restore_error and result.restore_error != previous.restore_error:
+            log.error("the newest backup cannot be restored", extra={"reason": result.restore_error})
+        if result.older_damage and result.older_damage != previous.older_damage:
+            log.warning("an older backup cannot be restored", extra={"reason": result.older_damage})
+
+    def _check(
+        self, cluster_id: int, applied_index: int, time: ClusterTimeReading, now_s: float, tick: Tick
+    ) -> AuditResult:
+        """Check the files and assess them. Blocks, so it runs in a worker thread."""
+        self._destination.mount.check()
+        check = self._checker.check(cluster_id, now_s, tick)
+        self._file_count, self._is_complete = check.file_count, check.is_complete
+        if check.inventory.is_forked(cluster_id):  # the archiver reports it, and the remedy is to move all files
+            self._known, self._gauge = KnownBackups(), HistoryGauge(self._destination.history_s)
+            return AuditResult()
+        return self._assess(check, cluster_id, applied_index, time, now_s)
+
+    def _assess(
+        self, check: FileCheck, cluster_id: int, applied_index: int, time: ClusterTimeReading, now_s: float
+    ) -> AuditResult:
+        timeline = check.inventory.timeline(cluster_id)
+        intact = assessment.intact_part(timeline, check.damage)
+        missing = self._known.update(timeline, intact.recoverable_index(), applied_index)
+        damage = assessment.classify_damage(check.inventory, cluster_id, check.damage, missing)
+        is_measurable = self._destination.history_s and time.is_reliable
+        return AuditResult(
+            restore_error=assessment.summarize(damage.newest),
+            older_damage=assessment.summarize(damage.older),
+            expiry_error=retention.reason_expired_snapshot_stays(check.inventory, cluster_id, self._retention_count),
+            short_history_s=self._gauge.short_length_s(intact, now_s, time.unix_s) if is_measurable else None,
+        )

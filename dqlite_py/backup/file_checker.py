@@ -1,0 +1,198 @@
+"""Finding the damaged files of a destination, without a private key and with few reads."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from dqlite_py.backup import encryption, s3, snapshot_file, storage
+from dqlite_py.backup.fingerprints import Fingerprints, content_digest
+from dqlite_py.backup.inventory import BackupInventory, BackupLister, Timeline
+from dqlite_py.backup.snapshot_file import Tick
+from dqlite_py.backup.storage import SIDECAR_SUFFIX, FileMissing, SnapshotRefused
+
+REREAD_INTERVAL_S: Final = 7 * 24 * 3600.0  # in a directory, where a failing disk changes no timestamp
+READ_BYTES_MAX: Final = 64 << 20  # a check starts no further file after this
+_CHUNK_BYTES: Final = 1 << 20
+
+
+class FileCheck(NamedTuple):
+    """A listing, and the damage in one cluster's files."""
+
+    inventory: BackupInventory
+    damage: dict[str, str]  # the reasons, by file name
+    file_count: int
+    is_complete: bool  # false if some files are left for the next check
+
+
+class _Version(NamedTuple):
+    size_bytes: int
+    tag: str  # changes whenever the content, the owner or the mode does
+
+
+class _Result(NamedTuple):
+    version: _Version
+    checked_s: float
+    damage: str
+
+
+class FileChecker:
+    """Checks one cluster's backup files when they appear or change. Blocks; not thread-safe.
+
+    An object in a bucket is downloaded only if its ETag shows that it has been replaced.
+    """
+
+    def __init__(self, location: str, fingerprints: Fingerprints) -> None:
+        self._location, self._fingerprints = location, fingerprints
+        self._is_bucket = s3.is_s3_url(location)
+        self._lister = BackupLister(location)
+        self._versions: dict[str, _Version] = {}
+        self._inventory: BackupInventory | None = None  # of ``_versions``
+        self._results: dict[str, _Result] = {}
+        self._are_etags_digests = False
+
+    def check(self, cluster_id: int, now_s: float, tick: Tick) -> FileCheck:
+        """List the destination and read what is due. Raises SnapshotRefused if the destination fails."""
+        inventory = self._list(tick)
+        names = _names_to_check(inventory.timeline(cluster_id))
+        self._results = {name: self._results[name] for name in names if self._has_result(name)}
+        due = [name for name in names if self._is_due(name, now_s)]
+        if self._is_bucket:
+            due = self._replaced_objects(due, now_s)
+        read_bytes = 0
+        while due and read_bytes < READ_BYTES_MAX:
+            tick()
+            version = self._versions[name := due.pop()]
+            read_bytes += version.size_bytes
+            with suppress(FileMissing):  # it has expired since the listing
+                self._results[name] = _Result(version, now_s, self._find_damage(name))
+        damage = {name: result.damage for name, result in self._results.items() if result.damage}
+        return FileCheck(inventory, damage, len(self._versions), is_complete=not due)
+
+    def _list(self, tick: Tick) -> BackupInventory:
+        versions, inventory = _with_sidecars(_list_versions(self._location)), self._inventory
+        may_recover = inventory is None or any(storage.is_io_failure(error) for _, error in inventory.unreadable)
+        if inventory is None or may_recover or versions != self._versions:
+            self._lister.forget({name for name, old in self._versions.items() if versions.get(name) != old})
+            inventory = self._lister.describe([(name, one.size_bytes) for name, one in versions.items()], tick)
+            self._versions, self._inventory = versions, inventory
+            self._fingerprints.retain(versions)
+        for _, error in inventory.unreadable:
+            if self._is_bucket and storage.is_io_failure(error) and not storage.is_denied(error):
+                raise error
+        return inventory
+
+    def _has_result(self, name: str) -> bool:
+        return name in self._results and self._results[name].version == self._versions[name]
+
+    def _is_due(self, name: str, now_s: float) -> bool:
+        result = self._results.get(name)
+        return result is None or (not self._is_bucket and now_s - result.checked_s >= REREAD_INTERVAL_S)
+
+    def _replaced_objects(self, names: list[str], now_s: float) -> list[str]:
+        """Return those of ``names`` whose ETag is not the expected one, and accept the others."""
+        has_digest = {name: self._fingerprints.matches(name, "content", self._versions[name].tag) for name in names}
+        self._are_etags_digests |= any(has_digest.values())
+        replaced = []
+        for name in names:
+            version = self._versions[name]
+            is_same = self._fingerprints.matches(name, "etag", version.tag)
+            if is_same is False or (is_same is None and has_digest[name] is False and self._are_etags_digests):
+                replaced.append(name)
+                continue
+            if is_same is None:
+                self._fingerprints.record(name, "etag", version.tag)
+            self._results[name] = _Result(version, now_s, "")
+        return replaced
+
+    def _find_damage(self, name: str) -> str:
+        """Read a file, and return why it is unusable; empty if it is intact. Raises SnapshotRefused."""
+        path, plain_name = os.path.join(self._location, name), name.removesuffix(encryption.ENCRYPTED_SUFFIX)
+        try:
+            if plain_name.endswith(snapshot_file.SNAPSHOT_SUFFIX):
+                snapshot_file.verify_stored_snapshot(path)
+            elif plain_name == name:
+                _verify_plain_segment(path, self._versions[name].size_bytes)
+            else:
+                self._verify_encrypted_segment(name, path)
+        except SnapshotRefused as error:
+            is_lasting = storage.is_denied(error) or not storage.is_io_failure(error)
+            if isinstance(error, FileMissing) or (self._is_bucket and not is_lasting):
+                raise
+            if not is_lasting:  # a bad sector fails again, but a share may only have been interrupted
+                return self._confirm_read_error(path)
+            return error.reason
+        if self._is_bucket:
+            self._fingerprints.record(name, "etag", self._versions[name].tag)
+        return ""
+
+    def _confirm_read_error(self, path: str) -> str:
+        """Return the error of a file that cannot be read although its directory works. Raises SnapshotRefused."""
+        try:
+            content_digest(_chunks(path))
+        except SnapshotRefused as error:
+            storage.probe_destination(self._location)
+            return error.reason
+        raise SnapshotRefused(reason=f"reading {path} has failed once")
+
+    def _verify_encrypted_segment(self, name: str, path: str) -> None:
+        digest = content_digest(_chunks(path))
+        is_same = self._fingerprints.matches(name, "content", digest)
+        if is_same is None and not self._is_bucket:  # another member or an earlier release has written it
+            with storage.open_file(path) as file, storage.translate_read_errors(path):
+                if not encryption.is_encrypted(file.read(_CHUNK_BYTES)):
+                    raise SnapshotRefused(reason=f"{path} is damaged: it is not an age file")
+            self._fingerprints.record(name, "content", digest)
+        elif not is_same:
+            raise SnapshotRefused(reason=f"{path} is damaged: it has changed since it was written")
+
+
+def _names_to_check(timeline: Timeline) -> list[str]:
+    """Return the files that a restore may read, the newest last. It reads no segment without entries."""
+    files = [(one.last_index, one.name) for one in timeline.segments if one.first_index <= one.last_index]
+    files += [(one.origin.index, one.file.name) for one in timeline.snapshots]
+    return [name for _, name in sorted(files)]
+
+
+def _list_versions(location: str) -> dict[str, _Version]:
+    with storage.translate_os_errors(f"cannot list the files in {location}"):
+        if s3.is_s3_url(location):
+            return {name: _Version(size, etag) for name, size, etag in s3.list_object_versions(location)}
+        versions = {}
+        with suppress(FileNotFoundError), os.scandir(location) as entries:
+            for entry in entries:
+                with suppress(FileNotFoundError):  # renamed or deleted since it was listed
+                    if os.path.isfile(entry.path):
+                        status = entry.stat()
+                        versions[entry.name] = _Version(status.st_size, f"{status.st_mtime_ns} {status.st_ctime_ns}")
+        return versions
+
+
+def _with_sidecars(versions: dict[str, _Version]) -> dict[str, _Version]:
+    """Make the version of each encrypted snapshot depend on that of its sidecar."""
+    return {
+        name: own._replace(tag=f"{own.tag} {sidecar.tag}") if (sidecar := versions.get(name + SIDECAR_SUFFIX)) else own
+        for name, own in versions.items()
+    }
+
+
+def _chunks(path: str) -> Iterator[bytes]:
+    with storage.open_file(path) as file, storage.translate_read_errors(path):
+        while chunk := file.read(_CHUNK_BYTES):
+            yield chunk
+
+
+def _verify_plain_segment(path: str, size_bytes: int) -> None:
+    """Compare a segment with the SHA-256 at its end, without loading its entries."""
+    digest, stored = sha256(), b""
+    body_bytes = size_bytes - digest.digest_size
+    for chunk in _chunks(path):
+        body = chunk[: max(0, body_bytes)]
+        digest.update(body)
+        stored += chunk[len(body) :]
+        body_bytes -= len(body)
+    if digest.digest() != stored:
+        raise SnapshotRefused(reason=f"{path} is damaged: its SHA-256 does not match")
