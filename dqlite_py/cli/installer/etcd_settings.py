@@ -22,6 +22,10 @@ from dqlite_py.errors import InvalidSetting
 
 _SET: Final = "dqlite-py service set"
 _PORTABLE_ARGUMENTS: Final = r"(quota-backend-bytes|max-request-bytes|max-txn-ops)=\d+"
+# Schedules by their interval in minutes. A cron step starts again each hour or day, so it must divide that period.
+_INTERVALS: Final = {minutes: f"*/{minutes} * * * *" for minutes in range(1, 60) if 60 % minutes == 0}
+_INTERVALS.update({60 * hours: f"0 */{hours} * * *" for hours in range(1, 25) if 24 % hours == 0})
+_INTERVALS[7 * 24 * 60] = "@weekly"
 _VARIABLES: Final = {
     "etcd-s3-access-key": "AWS_ACCESS_KEY_ID",
     "etcd-s3-secret-key": "AWS_SECRET_ACCESS_KEY",
@@ -144,8 +148,8 @@ def _flags(k3s: K3s, files: EtcdFiles) -> Iterator[tuple[tuple[str, ...], str]]:
 
 def _schedule(text: str) -> str:
     """Return k3s's schedule in a form that the server accepts, or ""."""
-    if match := re.fullmatch(r"@every +(\d+)([hm])", text):
-        text = f"0 */{match[1]} * * *" if match[2] == "h" else f"*/{match[1]} * * * *"
+    if match := re.fullmatch(r"@every +(?:(\d+)h)?(?:(\d+)m)?(?:0s)?", text):
+        text = _INTERVALS.get(60 * int(match[1] or 0) + int(match[2] or 0), "")
     try:
         return parse_cron("snapshot-schedule", text.replace("?", "*"))
     except InvalidSetting:
