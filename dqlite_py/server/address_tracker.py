@@ -18,7 +18,7 @@ def next_address(network: Network, own: MemberConfig, current: str, home_interfa
     """Return the address for a member that advertises ``current``. Raises StartRefused if it must wait for one.
 
     The member returns to its installed address, or else to ``home_interface``, whenever it can. An
-    outage of that interface therefore never leaves the member on another network.
+    outage of that interface therefore never leaves the member in another subnet.
     """
     excluded = own.excluded_addresses
     if network.interface_with(own.installed_address):
@@ -64,6 +64,7 @@ class AddressTracker:
         self.address = address
         self.home_interface = home_interface
         self.interface = home_interface  # the one that last had the address
+        self._former_interface = ""  # the previous home, while the move may be due to a mere outage
         self._floating: tuple[str, ...] = ()
         self._lost_at_s: float | None = None
 
@@ -77,7 +78,9 @@ class AddressTracker:
 
         The connected members have reached this one at the hosts ``dialed``, and advertise the hosts ``members``.
         """
-        own = self._own
+        own, previous = self._own, self.address
+        if _is_on_subnet(network, self._former_interface, previous, own.excluded_addresses):
+            self.home_interface, self._former_interface = self._former_interface, ""
         if self._lost_at_s is None or now_s - self._lost_at_s < FLOATING_GRACE_S:
             own = replace(own, excluded_addresses=(*own.excluded_addresses, *self._floating))
         try:
@@ -93,10 +96,24 @@ class AddressTracker:
             self.address, is_home = found, not _has_carrier(network, self.home_interface)  # the cable has moved
         interface = network.interface_with(self.address)
         assert interface is not None, "only an address of this machine is chosen"
+        self._update_home(network, interface.name, previous, is_home=is_home)
         self.interface, self._lost_at_s = interface.name, None
         self._floating = _floating_beside(self.address, interface)
-        if is_home:
-            self.home_interface = interface.name
+
+    def _update_home(self, network: Network, name: str, previous: str, *, is_home: bool) -> None:
+        """Adopt the interface ``name`` if it leads to the member's network, as a cable that replaces Wi-Fi does.
+
+        An interface that was taken only because no other was left may be an uplink, and is not adopted.
+        """
+        has_moved_from_home = previous != self.address and self.interface == self.home_interface
+        neighbours = [self._own.installed_address]
+        # After a restart without the home interface, the previous address may have been the uplink's.
+        if has_moved_from_home and any(one.name == self.home_interface for one in network.interfaces):
+            neighbours.append(previous)
+        if is_home or (has_moved_from_home and name == self.home_interface):
+            self.home_interface, self._former_interface = name, ""
+        elif name != self.home_interface and any(_is_on_subnet(network, name, ip) for ip in neighbours):
+            self.home_interface, self._former_interface = name, self.home_interface
 
     def lookup_interfaces(self, network: Network) -> list[str]:
         """Return at least one interface on which the other members' link-local addresses may be."""
@@ -104,6 +121,12 @@ class AddressTracker:
             return [self.interface]
         linked = [one.name for one in network.interfaces if one.has_carrier and one.addresses and is_external(one)]
         return linked or [self.interface]
+
+
+def _is_on_subnet(network: Network, name: str, ip: str, excluded: Collection[str] = ()) -> bool:
+    """Return whether the interface ``name`` is connected, and has an address in the subnet of ``ip``."""
+    linked = (one for one in network.interfaces if one.name == name and one.is_up and one.has_carrier)
+    return any(at.is_on_link(ip) and at.ip not in excluded for one in linked for at in one.addresses)
 
 
 def _has_carrier(network: Network, name: str) -> bool:

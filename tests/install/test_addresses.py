@@ -65,3 +65,27 @@ def test_the_printed_commands_move_a_single_server_to_another_port(machine: Syst
         machine.check_output(command.replace("ADDRESS", "10.0.9.1"))
     machine.configure_network("ip address flush dev eth1; ip address add 10.0.8.1/24 dev eth1")
     eventually(lambda: "10.0.8.1:2380" in machine.run("dqlite-py member list").stdout, "the member moves", TIMEOUT_S)
+
+
+@pytest.mark.requires(*SYSTEMD_MACHINES)
+def test_a_member_follows_the_port_to_which_it_has_moved(machine: SystemdMachine) -> None:
+    def lease(address: str) -> None:
+        machine.configure_network(f"ip address flush dev eth1; ip address add {address}/24 dev eth1")
+
+    def wait_for(address: str) -> None:
+        eventually(lambda: f"{address}:2380" in machine.run("dqlite-py member list").stdout, address, TIMEOUT_S)
+
+    machine.link_program()
+    machine.check_output("/opt/dqlite-py/bin/dqlite-py service install --cluster-init")
+    machine.configure_network(
+        "ip address flush dev eth0; ip link add eth1 type veth; ip link set eth1 up; ip link set veth0 up"
+    )
+    lease("10.0.0.7")
+    wait_for("10.0.0.7")
+    machine.check_output("systemctl stop dqlite-py")
+    lease("10.0.9.1")
+    machine.check_output("systemctl start dqlite-py")
+    wait_for("10.0.9.1")
+    machine.check_output("dqlite-py service install")
+    lease("10.0.8.1")
+    wait_for("10.0.8.1")

@@ -75,6 +75,10 @@ class Site:
         self.renumber()
         self.address_after(4, self.network(has_address=False))
 
+    def change_port_within_the_subnet(self) -> None:
+        self.port = self.random.choice([name for name in PORTS if name != self.port])
+        self.host = self.random.choice([host for host in range(1, 9) if host != self.host])
+
     def move_to_another_port(self) -> None:
         lost, self.subnet = self.ip(), self.subnet + 1
         self.port = self.random.choice([name for name in PORTS if name != self.port])
@@ -90,7 +94,8 @@ def test_a_member_ends_at_its_machines_address_without_needless_moves(seed: int)
     for _ in range(40):
         site = Site(random)
         outages = [site.lose_address_briefly, site.lose_address, site.pull_cable]
-        for change in random.choices([*outages, site.renumber, site.boot, site.move_to_another_port], k=12):
+        moves = [site.renumber, site.boot, site.move_to_another_port, site.change_port_within_the_subnet]
+        for change in random.choices([*outages, *moves], k=12):
             assert site.address_after(0, site.network()) == site.ip()
             assert site.tracker.lookup_interfaces(site.network()) == [site.port]
             change()
@@ -111,3 +116,40 @@ def test_a_member_changes_its_ip_version_only_if_it_is_dialed_there() -> None:
     for dialed in (["fd00::1"], []):
         tracker.update(network, 0, dialed=dialed, members=[])
         assert tracker.address == "fd00::1"
+
+
+def moves(tracker: AddressTracker, *states: tuple[str, str]) -> list[str]:
+    """Return the member's address after each pair of addresses of eth0 and wlan0, where "" is a port without a link."""
+    found = []
+    for state in states:
+        ports = zip(("eth0", "wlan0"), state, strict=True)
+        interfaces = (Interface(name, (Address(ip),) if ip else (), has_carrier=bool(ip)) for name, ip in ports)
+        tracker.update(Network(tuple(interfaces)), 0, dialed=[], members=[])
+        found.append(tracker.address)
+    return found
+
+
+def test_a_member_on_the_cable_ignores_wifi_in_another_network() -> None:
+    states = ("", INSTALLED), ("10.0.0.2", ""), ("10.0.0.2", "172.20.0.5"), ("10.0.9.2", "172.20.0.5")
+    assert moves(AddressTracker(OWN, INSTALLED, ""), *states) == [INSTALLED, "10.0.0.2", "10.0.0.2", "10.0.9.2"]
+
+
+def test_a_member_returns_after_an_outage_because_the_same_subnet_may_be_another_network() -> None:
+    states = ("10.0.9.1", "10.0.9.7"), ("", "10.0.9.7"), ("10.0.9.2", "10.0.9.7")
+    assert moves(AddressTracker(OWN, "10.0.9.1", "eth0"), *states) == ["10.0.9.1", "10.0.9.7", "10.0.9.2"]
+
+
+def test_a_member_that_an_older_release_has_moved_adopts_its_interface() -> None:
+    assert moves(AddressTracker(OWN, "10.0.0.2", "wlan0"), ("10.0.0.2", ""), ("10.0.9.2", "")) == [
+        "10.0.0.2",
+        "10.0.9.2",
+    ]
+
+
+def test_the_only_interface_left_is_not_adopted_even_after_a_restart() -> None:
+    tracker = AddressTracker(OWN, INSTALLED, "eth0")
+    for ip in ("192.168.8.2", "192.168.8.3"):
+        for _ in range(2):
+            tracker.update(Network((Interface("wwan0", (Address(ip),)),)), 0, dialed=[], members=[])
+        assert (tracker.address, tracker.home_interface) == (ip, "eth0")
+        tracker = AddressTracker(OWN, tracker.address, tracker.home_interface)
