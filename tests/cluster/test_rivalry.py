@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.cluster.machine_survey import find_twin
 from dqlite_py.cluster.presence import Branch, Lineage, LogPosition, Presence
-from dqlite_py.cluster.rival_tracker import RivalTracker, Surroundings
+from dqlite_py.cluster.rival_tracker import YOUTH_S, RivalTracker, Surroundings
 from dqlite_py.cluster.rivalry import Relation, compare_logs, may_lack_writes, must_yield, relation
 from dqlite_py.cluster.survey import Reply
 from dqlite_py.replica.contract import Member
@@ -74,6 +74,21 @@ def test_a_clone_with_its_originals_fixed_address_stops_even_if_it_has_connected
     (url,) = tracker.due_urls(clone, Surroundings((), {2, 3}, {}, follows_address=False), 0.0)
     tracker.on_reply(clone, url, OWN, 0.0)
     assert tracker.successor == OWN
+
+
+@pytest.mark.parametrize("age_s", [YOUTH_S - 1, YOUTH_S])
+def test_a_written_copy_of_a_single_server_yields_only_in_its_first_minute(age_s: float) -> None:
+    original = replace(OWN, member_ids=(1,), voter_ids=(1,), log_end=LogPosition(2, 10))
+    tracker, around = RivalTracker(Lineage(), original.peer_urls, LogPosition(1, 9)), Surroundings((), (), {})
+    copy = replace(original, process_id="b", peer_urls=("https://copy:2380",), log_end=LogPosition(2, 20))
+    copy = tracker.complete(copy, age_s)
+    (url,) = tracker.due_urls(copy, around, age_s)
+    tracker.on_reply(copy, url, original, age_s)
+    assert (tracker.successor is not None) == (age_s < YOUTH_S)
+    if tracker.successor:
+        assert may_lack_writes(original, tracker.dismissal(copy, around, LogPosition(2, 20), 1).own)
+    else:
+        assert tracker.conflicts(copy, 2 * YOUTH_S)
 
 
 def test_a_twin_that_can_be_reached_at_a_shared_address_is_not_displaced() -> None:
