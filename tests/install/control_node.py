@@ -32,6 +32,8 @@ MANAGED_MACHINES = (
     program("dropbear", "dropbear-bin", also_in=["/usr/sbin"]),
     program("busybox", "busybox-static"),
 )
+MISTYPED_FLAG = {"kubelet-arg+": ["no-such-flag=1"]}
+FLAG_ERROR = "unknown flag: --no-such-flag"
 PAGE = DOCS / "ansible.md"
 PLAYBOOK_TIMEOUT_S = 2400.0
 _DIRECTORY = "/mnt"
@@ -157,7 +159,7 @@ class ControlNode:
 
     def preview(self, playbook: str, options: str = "--check") -> set[str]:
         """Run a playbook that must succeed without any effect, and return the hosts for which it reports changes."""
-        with self._unchanged():
+        with self.unchanged():
             run = self.run(playbook, options)
         return run.changed
 
@@ -166,24 +168,34 @@ class ControlNode:
 
     def refusal(self, playbook: str, options: str = "") -> str:
         """Run a playbook that must fail without any effect, and return its errors."""
-        with self._unchanged():
+        with self.unchanged():
             run = self.attempt(playbook, f"-e dqlite_py_quorum_timeout_s=1 {options}")
         assert (bool(run.code), run.changed, run.rebooted) == (True, set(), [])
         return run.errors
 
+    def failure_on(self, machine: SystemdMachine, playbook: str, options: str = "") -> str:
+        """Run a playbook that must fail without any effect on other machines, and return its errors."""
+        with self.unchanged(except_for=machine):
+            run = self.attempt(playbook, options)
+        assert run.code, run.output[-5000:]
+        assert re.findall(r"^(\w+) +: ok=.* failed=1", run.output, re.MULTILINE) == [machine.name], run.errors
+        return run.errors
+
     @contextmanager
-    def _unchanged(self) -> Iterator[None]:
-        before = self._state()
+    def unchanged(self, *, except_for: SystemdMachine | None = None) -> Iterator[None]:
+        """Assert that the block changes no file and restarts no unit on the managed machines."""
+        before = self._state(except_for)
         yield
-        differences = {*before} ^ {*self._state()}
+        differences = {*before} ^ {*self._state(except_for)}
         assert not differences, sorted(differences)
 
-    def _state(self) -> list[str]:
+    def _state(self, except_for: SystemdMachine | None) -> list[str]:
         """Return the start of each unit, and the checksums of the settings and programs."""
         files = "/etc/dqlite-py /etc/rancher /etc/systemd /usr/local/bin /var/cache/ansible-* /var/lib/dpkg/status"
         units = "systemctl show -p Id,InvocationID dqlite-py dqlite-py.proxy k3s k3s-agent"
         command = f"{units}; find {files} -type f -exec cksum {{}} + | sort"
-        return [f"{name}: {line}" for name, one in self.managed.items() for line in one.run(command).stdout.split("\n")]
+        machines = [one for one in self.managed.values() if one is not except_for]
+        return [f"{one.name}: {line}" for one in machines for line in one.run(command).stdout.split("\n")]
 
     def _assert_no_secret_is_logged(self) -> None:
         roots = [machine.path for machine in self.managed.values()]

@@ -12,6 +12,11 @@ if [ "$1" = server ]; then
     cd /var/lib/rancher/k3s/server
     echo "K10abc::server:$K3S_TOKEN" | tee token >agent-token
 fi
-exec python3 -c 'import os, signal, socket
+# Like k3s, it reports its readiness before its kubelet reads its flags.
+if grep -qrs no-such-flag /etc/rancher/k3s; then export KUBELET_ERROR='level=fatal msg="unknown flag: --no-such-flag"'; fi
+exec python3 -c 'import os, signal, socket, sys, time
 socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(b"READY=1", os.environ["NOTIFY_SOCKET"])
+if "KUBELET_ERROR" in os.environ:
+    time.sleep(3)
+    sys.exit(os.environ["KUBELET_ERROR"])
 signal.pause()'

@@ -16,6 +16,7 @@ import yaml
 
 from deploy.ansible.plugins.module_utils.flags import flag_changes
 from deploy.ansible.plugins.plugin_utils.planning import Host, Machine, Refused, Software, plan
+from dqlite_py.cli.installer import k3s_health
 from dqlite_py.cli.installer.arguments import parse_set
 from dqlite_py.cli.installer.flags import name_of
 from dqlite_py.version import RELEASE
@@ -23,9 +24,17 @@ from harness import REPOSITORY
 from tests.kit.requirements import require_module
 
 COLLECTION = REPOSITORY / "deploy/ansible"
-SOFTWARE = Software(package="/files/dqlite-py_0.6.0_amd64.deb", k3s_version="v1")
+SOFTWARE = Software(package="/files/dqlite-py_0.6.0_amd64.deb", k3s_version="v1", package_sha256="p")
 MEMBER = Machine(
-    has_program=True, package_version="0.6.0", cluster_id="a", k3s_version="v1", k3s_sha256="1", has_k3s_data=True
+    has_program=True,
+    package_version="0.6.0",
+    package_sha256="p",
+    cluster_id="a",
+    is_member_running=True,
+    k3s_version="v1",
+    k3s_sha256="1",
+    has_k3s_data=True,
+    is_k3s_running=True,
 )
 
 
@@ -74,7 +83,7 @@ def test_an_interrupted_creation_continues_on_the_same_server() -> None:
         ("upgrade", servers(MEMBER, software=Software("/latest.deb")), "latest.deb"),
         ("upgrade", servers(MEMBER, software=Software("/dqlite-py_0.5.0_amd64.deb")), "0.5.0"),
         ("site", servers(Machine(), Machine(is_member_running=True)), "n2"),
-        ("site", servers(Machine(), Machine(is_k3s_running=True)), "n2"),
+        ("site", servers(Machine(), Machine(is_k3s_active=True)), "n2"),
         ("reboot", servers(MEMBER, None), "n2"),
     ],
 )
@@ -86,10 +95,59 @@ def test_a_refusal_names_its_cause(playbook: str, hosts: list[Host], named: str)
 @pytest.mark.parametrize("name", ["dqlite-py_0.7.0~dev0+g1_arm64.deb", "dqlite-py-0.7.0~dev0+g1-1.x86_64.rpm"])
 def test_only_an_upgrade_replaces_the_software_of_a_member(name: str) -> None:
     current = replace(MEMBER, package_version="0.7.0~dev0+g1", k3s_version="v2")
-    hosts = servers(current, MEMBER, Machine(), software=Software(f"/files/{name}", "v2"))
+    hosts = servers(current, MEMBER, Machine(), software=Software(f"/files/{name}", "v2", package_sha256="p"))
     for playbook, expected in (("site", ["n3"]), ("upgrade", ["n2"]), ("reboot", [])):
         for need in ("needs_package", "needs_k3s"):
             assert [host for host, needs in plan(playbook, hosts)["hosts"].items() if needs[need]] == expected
+
+
+@pytest.mark.parametrize(
+    ("recorded", "is_installed", "is_reported"), [("p", False, False), ("q", True, True), ("", True, False)]
+)
+def test_an_upgrade_installs_a_package_unless_its_digest_is_recorded(
+    recorded: str, is_installed: bool, is_reported: bool
+) -> None:
+    hosts = servers(replace(MEMBER, package_sha256=recorded), Machine())
+    assert plan("upgrade", hosts)["hosts"]["n1"]["needs_package"] == is_installed
+    site = plan("site", hosts)  # another build of the same version does not prevent a join
+    assert [needs["needs_package"] for needs in site["hosts"].values()] == [False, True]
+    assert any("n1" in text and "k3s.upgrade" in text for text in site["notices"]) == is_reported
+
+
+@pytest.mark.parametrize("playbook", ["site", "upgrade", "reboot"])
+@pytest.mark.parametrize(
+    "fault", [{"is_k3s_running": False}, {"is_member_running": False}, {"is_package_incomplete": True}]
+)
+def test_a_machine_that_is_down_is_changed_first_or_reported(playbook: str, fault: dict[str, bool]) -> None:
+    broken, *others = servers(replace(MEMBER, **fault), MEMBER, MEMBER)
+    agent = Machine(has_k3s_agent=True, k3s_version="v1")
+    others += [Host(name, False, True, replace(agent, is_k3s_running=name == "a1"), SOFTWARE) for name in ("a1", "a2")]
+    result = plan(playbook, [broken, *others])
+    assert result["stages"] == {"n1": "first", "n2": "main", "n3": "main", "a1": "main", "a2": "first"}
+    assert (result["contact"], result["notices"]) == ("n2", [])
+    (notice,) = plan(playbook, [replace(broken, is_selected=False), *others])["notices"]
+    assert "n1" in notice
+
+
+def test_an_upgrade_may_repair_a_failing_member_but_does_not_begin_beside_a_stopped_one() -> None:
+    stopped = replace(MEMBER, is_member_running=False)
+    failing = replace(stopped, is_member_failing=True)
+    assert not plan("upgrade", servers(MEMBER, MEMBER, failing))["needs_all_members"]
+    assert plan("upgrade", servers(MEMBER, MEMBER, stopped))["needs_all_members"]
+    assert plan("reboot", servers(MEMBER, MEMBER, failing))["needs_all_members"]
+
+
+def test_a_server_joins_early_if_it_is_the_third_or_its_k3s_has_failed() -> None:
+    failed = Machine(is_joining=True, has_k3s_server=True)
+    assert plan("site", servers(Machine(), MEMBER, MEMBER))["stages"]["n1"] == "early_join"
+    assert plan("site", servers(Machine(), MEMBER, MEMBER), allow_downtime=True)["stages"]["n1"] == "late_join"
+    assert plan("site", servers(Machine(), MEMBER, MEMBER, MEMBER))["stages"]["n1"] == "late_join"
+    assert plan("site", servers(failed, MEMBER, MEMBER, MEMBER))["stages"]["n1"] == "early_join"
+
+
+def test_the_collection_has_the_installers_definition_of_a_running_k3s() -> None:
+    copy = COLLECTION / "plugins/module_utils/k3s_health.py"
+    assert copy.read_bytes() == Path(k3s_health.__file__).read_bytes(), f"run `cp {k3s_health.__file__} {copy}`"
 
 
 def test_flags_converge_and_others_stay() -> None:
@@ -117,7 +175,7 @@ def test_the_schedule_cannot_be_removed_because_it_would_return_in_every_run() -
 def test_the_collection_has_the_version_and_the_variables_of_the_manual() -> None:
     assert yaml.safe_load((COLLECTION / "galaxy.yml").read_text())["version"] == RELEASE.partition(".dev")[0]
     defaults = yaml.safe_load((COLLECTION / "roles/dqlite_py/defaults/main.yml").read_text())
-    software = {f"dqlite_py_{name}" for name in vars(SOFTWARE) if name != "k3s_sha256"}
+    software = {f"dqlite_py_{name}" for name in vars(SOFTWARE) if not name.endswith("_sha256")}
     documented = re.findall(r"^\| `(dqlite_py_\w+)`", (REPOSITORY / "docs/ansible.md").read_text(), re.MULTILINE)
     assert {*documented} == {*defaults, *software}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,7 +17,7 @@ from harness.systemd.k3s import invocation_id, prepare_k3s
 from harness.systemd.machine import SystemdMachine, booted
 from harness.systemd.networks import address_of, replace_hardware
 from tests.docs.pages import DOCS, code_blocks
-from tests.install.control_node import MANAGED_MACHINES, PAGE, ControlNode
+from tests.install.control_node import FLAG_ERROR, MANAGED_MACHINES, MISTYPED_FLAG, PAGE, ControlNode
 from tests.install.k3s_page import members
 from tests.install.k3s_servers import without_download
 from tests.install.packages import deb_of_checkout, deb_of_release, install_deb
@@ -90,7 +91,9 @@ def test_settings_change_on_one_machine_at_a_time_while_all_members_run(tmp_path
         n3.check_output("systemctl stop dqlite-py")
         status = n3.run("dqlite-py status --cluster")
         assert "leader" in status.stdout
-        assert "n3 is unreachable" in control.refusal("site")
+        assert "n3 is unreachable" in control.refusal("site", "--limit n1,n2")
+        control.variables["dqlite_py_k3s_config"] = {"debug": True}
+        assert "n3 is unreachable" in control.refusal("site", "--limit n1,n2")  # it writes none of k3s's files
         control.run("site", "--limit n3")
         assert "--strict-reconfig-check=true" in flags(n1) - flags(n3)
 
@@ -102,6 +105,67 @@ def test_settings_change_on_one_machine_at_a_time_while_all_members_run(tmp_path
         control.run("site")
         assert not {*map(invocation_id, machines)} & {"", *others}
         assert {"--snapshot-schedule=@hourly", "--quota-backend-bytes=3000000000"} <= flags(n2)
+
+
+def test_a_crashing_k3s_stops_each_playbook_at_its_machine(tmp_path: Path) -> None:
+    with managed(tmp_path, 3, 2) as (control, machines):
+        _, n2, _, _, n5 = machines
+        control.use_package(deb_of_release(released.SIXTH))  # its installer does not notice the crash
+        control.run("site")
+        for group, victim in (("server", n2), ("agent", n5)):  # neither is the first of its group
+            control.inventory[group]["vars"] = {"dqlite_py_k3s_config": MISTYPED_FLAG}
+            assert FLAG_ERROR in control.failure_on(victim, "site", f"--limit {victim.name}")
+            for playbook in ("site", "upgrade", "reboot"):
+                assert FLAG_ERROR in control.failure_on(victim, playbook)
+            del control.inventory[group]["vars"]
+            assert control.run("site").changed == {victim.name}
+        control.assert_converged()
+
+
+def test_a_third_server_joins_before_the_others_restart(tmp_path: Path) -> None:
+    with managed(tmp_path, 3) as (control, machines):
+        n1, n2, n3 = machines
+        n3.check_output("mv /usr/local/bin/python3 /usr/local/bin/hidden")
+        control.set_group("server", [n1, n2])
+        control.run("site")
+        control.set_group("server", machines)
+        n1.check_output("systemctl stop k3s")
+        assert control.run("site", "--limit n1").changed == {"n1"}  # although the inspection of n3 fails
+        n3.check_output("mv /usr/local/bin/hidden /usr/local/bin/python3")
+
+        control.variables["dqlite_py_k3s_config"] = {"debug": True}
+        n3.check_output(f"ip route add unreachable {address_of(n1)}")
+        assert address_of(n1) in control.failure_on(n3, "site", "-e dqlite_py_start_timeout_s=30")
+        n3.check_output(f"ip route delete unreachable {address_of(n1)}")
+        assert control.run("site").changed == {"n1", "n2", "n3"}
+        assert_cluster_recovered(machines)
+        control.assert_converged()
+
+
+def rebuild(package: Path, folder: Path, change: str) -> Path:
+    """Return a package of the same name and version, whose program's directory a shell command has changed."""
+    folder.mkdir()
+    script = f'dpkg-deb -R "$0" tree && (cd tree/usr/lib/dqlite-py && {change}) && rm tree/DEBIAN/md5sums'
+    subprocess.run(["sh", "-c", f"{script} && dpkg-deb -Znone -b tree {package.name}", package], cwd=folder, check=True)
+    return folder / package.name
+
+
+def test_a_rebuilt_package_is_installed_and_a_broken_one_reaches_one_server(tmp_path: Path) -> None:
+    with managed(tmp_path, 3) as (control, machines):
+        n1, n2, _ = machines
+        package = deb_of_checkout()
+        control.run("site")
+        control.use_package(rebuild(package, tmp_path / "broken", "echo '#!/bin/false' >bin/dqlite-py"))
+        assert "dpkg" in control.failure_on(n2, "upgrade", "--limit n2")
+        assert "dpkg" in control.failure_on(n2, "upgrade")
+
+        control.use_package(rebuild(package, tmp_path / "fixed", "touch fix"))
+        assert control.run("upgrade").changed == {"n1", "n2", "n3"}
+        assert all(machine.run("test -e /usr/lib/dqlite-py/fix").returncode == 0 for machine in machines)
+        install_deb(n1, package)  # by hand, which the record must not hide
+        assert control.run("upgrade").changed == {"n1"}
+        n1.check_output("test -e /usr/lib/dqlite-py/fix")
+        control.assert_converged("upgrade")
 
 
 def publish_k3s(mirror: SystemdMachine, version: str) -> None:
@@ -137,11 +201,12 @@ def test_a_small_cluster_downloads_k3s_and_restarts_only_with_consent(tmp_path: 
         control.assert_converged()
 
 
-def test_an_interrupted_upgrade_is_completed_and_the_check_works_meanwhile(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", [released.FIFTH, released.SIXTH], ids=["0.5.0", "0.6.0"])
+def test_an_interrupted_upgrade_is_completed_and_the_check_works_meanwhile(tmp_path: Path, release: str) -> None:
     with managed(tmp_path, 3) as (control, machines):
         n1, n2, n3 = machines
         for machine in machines:
-            install_deb(machine, deb_of_release(released.PREVIOUS))
+            install_deb(machine, deb_of_release(release))
             machine.check_output("install tests/install/k3s_stand_in.sh /usr/local/bin/k3s")
             role = "--cluster-init" if machine is n1 else "--server https://10.0.0.1:2379"
             machine.check_output(without_download(f"dqlite-py service install --k3s {role} {TOKEN}"))

@@ -8,15 +8,15 @@ import pytest
 
 from dqlite_py.version import RELEASE
 from harness import released
-from harness.systemd.k3s import k3s_program
+from harness.systemd.k3s import invocation_id, k3s_program
 from harness.systemd.machine import booted
 from harness.systemd.networks import address_of
-from tests.install.control_node import MANAGED_MACHINES, ControlNode
+from tests.install.control_node import FLAG_ERROR, MANAGED_MACHINES, MISTYPED_FLAG, ControlNode
 from tests.install.k3s_cluster import Cluster
 from tests.install.k3s_faults import VIRTUAL_IP
 from tests.install.k3s_objects import writing
 from tests.install.k3s_pods import assert_pods_start
-from tests.install.k3s_servers import K3S_NODES, copy_k3s, without_download
+from tests.install.k3s_servers import K3S_NODES, call, copy_k3s, without_download
 from tests.install.packages import deb_of_checkout, deb_of_release
 from tests.install.services import TOKEN, assert_cluster_recovered
 from tests.kit.requirements import program
@@ -70,6 +70,36 @@ def test_ansible_sets_up_reboots_and_extends_a_cluster(tmp_path: Path, may_build
         assert_cluster_recovered([*servers, later])
         assert_pods_start([later, *servers, agent])
         cluster.ledger.verify([later])
+
+
+def test_a_mistyped_flag_stops_only_the_first_server(tmp_path: Path, may_build: bool) -> None:
+    k3s = k3s_program(build=may_build)
+    with booted(4, tmp_path) as (*servers, own):
+        first, *others = servers
+        cluster = Cluster(servers, k3s, deb_of_checkout())
+        control = ControlNode(own, cluster.package, k3s)
+        control.set_group("agent", [])
+        for machine in servers:
+            copy_k3s(machine, k3s)
+            control.manage(machine)
+        control.run("site")
+        cluster.verify()
+
+        control.variables["dqlite_py_k3s_config"] = MISTYPED_FLAG
+        with writing(cluster.ledger, others) as writers:
+            for _ in range(2):
+                assert FLAG_ERROR in control.failure_on(first, "site")
+        assert [writer.errors for writer in writers] == [[], []]
+
+        control.variables["dqlite_py_k3s_config"] = {"kubelet-arg+": ["max-pods=77"]}
+        assert control.run("site").changed == {"n1", "n2", "n3"}
+        invocations = [*map(invocation_id, servers)]
+        cluster.verify()
+        assert [node["status"]["capacity"]["pods"] for node in call(first, "GET", "/api/v1/nodes")["items"]] == [
+            "77"
+        ] * 3
+        control.assert_converged()
+        assert [*map(invocation_id, servers)] == invocations
 
 
 def test_ansible_upgrades_the_previous_release_and_k3s(tmp_path: Path, may_build: bool) -> None:

@@ -13,40 +13,26 @@
       vars:
         dqlite_py_playbook: site
 
-- name: Create the cluster, or configure its servers
-  hosts: server
-  become: true
-  gather_facts: false
-  serial: 1
-  any_errors_fatal: true
-  tasks:
-    - name: Configure the server
-      ansible.builtin.include_role:
-        name: dqlite_py.k3s.dqlite_py
-        tasks_from: server
-      when: inventory_hostname not in dqlite_py_plan.new_hosts or inventory_hostname == dqlite_py_plan.founder
+- name: Create the cluster, or repair the servers that are down
+  ansible.builtin.import_playbook: internal/stage.yml
+  vars: {dqlite_py_group: server, dqlite_py_stage: first}
 
-- name: Add new servers
-  hosts: server
-  become: true
-  gather_facts: false
-  serial: 1
-  any_errors_fatal: true
-  tasks:
-    - name: Join the server
-      ansible.builtin.include_role:
-        name: dqlite_py.k3s.dqlite_py
-        tasks_from: server
-      when: inventory_hostname in dqlite_py_plan.new_hosts and inventory_hostname != dqlite_py_plan.founder
+- name: Add the servers that must not wait
+  ansible.builtin.import_playbook: internal/stage.yml
+  vars: {dqlite_py_group: server, dqlite_py_stage: early_join}
 
-- name: Add and configure agents
-  hosts: agent
-  become: true
-  gather_facts: false
-  serial: 1
-  any_errors_fatal: true
-  tasks:
-    - name: Configure the agent
-      ansible.builtin.include_role:
-        name: dqlite_py.k3s.dqlite_py
-        tasks_from: agent
+- name: Configure the running servers
+  ansible.builtin.import_playbook: internal/stage.yml
+  vars: {dqlite_py_group: server, dqlite_py_stage: main}
+
+- name: Add the other new servers
+  ansible.builtin.import_playbook: internal/stage.yml
+  vars: {dqlite_py_group: server, dqlite_py_stage: late_join}
+
+- name: Repair the agents that are down
+  ansible.builtin.import_playbook: internal/stage.yml
+  vars: {dqlite_py_group: agent, dqlite_py_stage: first}
+
+- name: Add and configure the other agents
+  ansible.builtin.import_playbook: internal/stage.yml
+  vars: {dqlite_py_group: agent, dqlite_py_stage: main}

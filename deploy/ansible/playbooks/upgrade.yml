@@ -13,28 +13,18 @@
       vars:
         dqlite_py_playbook: upgrade
 
-- name: Upgrade the servers
-  hosts: server
-  become: true
-  gather_facts: false
-  serial: 1
-  any_errors_fatal: true
-  tasks:
-    - name: Upgrade the server
-      ansible.builtin.include_role:
-        name: dqlite_py.k3s.dqlite_py
-        tasks_from: server
-      when: inventory_hostname not in dqlite_py_plan.new_hosts
+- name: Upgrade the servers that are down
+  ansible.builtin.import_playbook: internal/stage.yml
+  vars: {dqlite_py_group: server, dqlite_py_stage: first}
 
-- name: Upgrade the agents
-  hosts: agent
-  become: true
-  gather_facts: false
-  serial: 1
-  any_errors_fatal: true
-  tasks:
-    - name: Upgrade the agent
-      ansible.builtin.include_role:
-        name: dqlite_py.k3s.dqlite_py
-        tasks_from: agent
-      when: inventory_hostname not in dqlite_py_plan.new_hosts
+- name: Upgrade the running servers
+  ansible.builtin.import_playbook: internal/stage.yml
+  vars: {dqlite_py_group: server, dqlite_py_stage: main}
+
+- name: Upgrade the agents that are down
+  ansible.builtin.import_playbook: internal/stage.yml
+  vars: {dqlite_py_group: agent, dqlite_py_stage: first}
+
+- name: Upgrade the running agents
+  ansible.builtin.import_playbook: internal/stage.yml
+  vars: {dqlite_py_group: agent, dqlite_py_stage: main}

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import os
 import re
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.dqlite_py.k3s.plugins.module_utils import k3s_health
 
 MEMBER_UNIT = "dqlite-py.service"
 SERVER_UNIT = "k3s.service"
@@ -17,10 +19,11 @@ SETTINGS = Path("/etc/dqlite-py")
 IDENTITY = Path("/var/lib/dqlite-py/data/identity.json")
 K3S_SETTINGS = Path("/etc/rancher/k3s")
 K3S_DATA = Path("/var/lib/rancher/k3s/server")
-# The digest of the files with which the agent last started. It is empty until the first start has succeeded.
+# The digest of the files with which the agent last started. It is empty until k3s has run for the first time.
 AGENT_RECORD = K3S_SETTINGS / "ansible-agent.sha256"
 _COMMAND_DIRECTORIES = ["/usr/local/bin", "/opt/bin"]  # sudo's PATH may lack them
 _TIMED_OUT = 124
+_POLL_INTERVAL_S = 0.5
 
 
 def read_text(path: Path) -> str:
@@ -56,6 +59,21 @@ def is_active(module: AnsibleModule, unit: str) -> bool:
     return module.run_command(["systemctl", "is-active", "--quiet", unit])[0] == 0
 
 
+def is_k3s_running(unit: str) -> bool:
+    """Return whether k3s runs. If it has just become ready, this waits until it runs or exits."""
+    first = now = k3s_health.observe(unit)
+    while now.state == "active" and not now.runs and now.restarts == first.restarts:
+        time.sleep(_POLL_INTERVAL_S)
+        now = k3s_health.observe(unit)
+    return now.runs
+
+
+def wait_for_k3s(module: AnsibleModule, unit: str, timeout_s: int) -> None:
+    """Return when a started k3s runs, or fail the task with its error."""
+    if problem := k3s_health.wait_until_running(unit, timeout_s):
+        module.fail_json(msg=f"{problem}. Correct the cause, and repeat the playbook; see `journalctl -u {unit}`")
+
+
 def unit_property(module: AnsibleModule, unit: str, name: str) -> str:
     """Return a property of a unit, which need not exist."""
     return run(module, ["systemctl", "show", "--value", f"--property={name}", unit]).strip()
@@ -80,5 +98,13 @@ def run(
     if code == _TIMED_OUT:
         errors += f"\nIt did not finish within {timeout_s} s; see `journalctl -u dqlite-py -u k3s -u k3s-agent`"
     if code:
-        module.fail_json(msg=f"`{' '.join(words[:3])}` failed: {errors.strip()}", rc=code)
+        module.fail_json(msg=f"`{' '.join(words[:3])}` failed: {errors.strip()}{_k3s_exit(errors)}", rc=code)
     return output
+
+
+def _k3s_exit(errors: str) -> str:
+    """Return a line with the error of a k3s that has exited. systemctl and the installer of 0.6.0 do not name it."""
+    for unit in (SERVER_UNIT, AGENT_UNIT):
+        if k3s_health.observe(unit).is_crashing and (cause := k3s_health.describe_exit(unit)) not in errors:
+            return f"\n{unit} has exited{cause}"
+    return ""

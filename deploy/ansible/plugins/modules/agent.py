@@ -38,7 +38,7 @@ def main() -> None:
     installer, timeout_s = module.params["k3s_installer"], module.params["start_timeout_s"]
     is_current = (
         not (installer or module.params["has_new_files"])
-        and machine.is_active(module, machine.AGENT_UNIT)
+        and machine.is_k3s_running(machine.AGENT_UNIT)
         and machine.read_text(machine.AGENT_RECORD) == _digest(module)
     )
     if is_current or module.check_mode:
@@ -47,8 +47,11 @@ def main() -> None:
         _record("")
         own = {"K3S_URL": module.params["url"], "K3S_TOKEN": module.params["token"], "INSTALL_K3S_SKIP_START": "true"}
         machine.run(module, ["sh", installer], {**machine.installer_variables(module), **own}, timeout_s)
+    else:
+        _record("restarting")  # after a failure, the agent may have started with other files than the recorded ones
     digest = _digest(module)
     machine.run(module, ["systemctl", "restart", machine.AGENT_UNIT], timeout_s=timeout_s)
+    machine.wait_for_k3s(module, machine.AGENT_UNIT, timeout_s)
     _record(digest)
     module.exit_json(changed=True)
 

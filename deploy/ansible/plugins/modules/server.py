@@ -1,4 +1,4 @@
-"""Runs ``dqlite-py service install --k3s`` and ``service set``, and checks the quorum before a restart."""
+"""Runs ``dqlite-py service install --k3s`` and ``service set``, checks the quorum before a restart, and awaits k3s."""
 
 from __future__ import annotations
 
@@ -47,8 +47,9 @@ def _service(module: AnsibleModule, words: list[str]) -> dict[str, Any]:
 
 def _check_restarts(module: AnsibleModule, units: list[str]) -> None:
     """Starting a stopped member or k3s costs nothing, and may be the repair that the check would wait for."""
-    running = [unit for unit in (machine.MEMBER_UNIT, machine.SERVER_UNIT) if machine.is_active(module, unit)]
-    if machine.MEMBER_UNIT in running and {*running} & {*units}:
+    if not machine.is_active(module, machine.MEMBER_UNIT):
+        return
+    if machine.MEMBER_UNIT in units or (machine.SERVER_UNIT in units and machine.is_k3s_running(machine.SERVER_UNIT)):
         may_pause = module.params["allow_downtime"] or module.params["membership"] != "keep"
         wait_until_ok_to_stop(module, module.params["quorum_timeout_s"], allow_downtime=may_pause)
 
@@ -77,6 +78,8 @@ def main() -> None:
     results = [_apply(module, words) for words in commands]
     if is_new and (unwanted := flag_changes(module.params["flags"], machine.saved_flags())):  # they were inherited
         results.append(_apply(module, ["set", *unwanted]))
+    if not module.check_mode:  # the installer of 0.6.0 trusts k3s's report of its readiness
+        machine.wait_for_k3s(module, machine.SERVER_UNIT, module.params["start_timeout_s"])
     changes, restarts, warnings = (
         list(dict.fromkeys(item for result in results for item in result[key]))
         for key in ("changes", "restarts", "warnings")

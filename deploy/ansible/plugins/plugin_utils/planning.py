@@ -1,12 +1,13 @@
-"""Decides which machines create, join or keep the cluster, and which software they get. This module is pure."""
+"""Decides which machines create, join or keep the cluster, their software, and their order. This module is pure."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+_FAULT_TOLERANT_VOTERS = 3
 _PACKAGE_NAME = re.compile(r"(?:.*/)?dqlite-py(?:_([^_/]+)_\w+\.deb|-([^-/]+)-\d+\.\w+\.rpm)")
 
 
@@ -21,10 +22,13 @@ class Machine:
     architecture: str = ""
     has_program: bool = False
     package_version: str = ""
+    package_sha256: str = ""  # empty unless a playbook has recorded the package that is installed now
+    is_package_incomplete: bool = False
     cluster_id: str = ""  # empty if the member has no data
     has_cluster_init: bool = False
     is_joining: bool = False  # a join has begun, but is not complete
     is_member_running: bool = False
+    is_member_failing: bool = False  # it does not run, although nobody has stopped it
     k3s_path: str = ""
     k3s_version: str = ""
     k3s_sha256: str = ""
@@ -32,7 +36,8 @@ class Machine:
     has_k3s_agent: bool = False
     has_k3s_data: bool = False
     has_k3s_settings: bool = False
-    is_k3s_running: bool = False
+    is_k3s_active: bool = False  # a server's unit is active, if only until its next crash
+    is_k3s_running: bool = False  # as k3s_health defines it
 
 
 @dataclass(frozen=True)
@@ -45,6 +50,7 @@ class Software:
     k3s_sha256: str = ""
     k3s_installer: str = ""
     k3s_images: str = ""
+    package_sha256: str = ""
 
 
 @dataclass(frozen=True)
@@ -65,8 +71,20 @@ class Host:
         )
 
     @property
-    def has_other_package(self) -> bool:
-        """Whether the inventory names a package that the inspected server does not have."""
+    def is_down(self) -> bool:
+        """Whether k3s or a server's member does not run on the inspected machine, or its package has failed."""
+        is_member_down = not self.machine.is_member_running or self.machine.is_package_incomplete
+        return not self.machine.is_k3s_running or (self.is_server and is_member_down)
+
+    @property
+    def may_lack_package(self) -> bool:
+        """Whether the inventory names a package file that the inspected server is not known to have."""
+        is_named = self.is_server and bool(self.software.package)
+        return is_named and (self.has_other_version or self.software.package_sha256 != self.machine.package_sha256)
+
+    @property
+    def has_other_version(self) -> bool:
+        """Whether the inventory names a version of dqlite-py that the inspected server does not have."""
         if not (self.is_server and self.software.package):
             return False
         return _package_version(self.software.package) != self.machine.package_version.replace("~", ".")
@@ -79,11 +97,12 @@ class Host:
         return self.software.k3s_version not in ("", self.machine.k3s_version)
 
 
-def plan(playbook: str, hosts: Sequence[Host]) -> dict[str, Any]:
+def plan(playbook: str, hosts: Sequence[Host], *, allow_downtime: bool = False) -> dict[str, Any]:
     """Return the plan for the playbook site, upgrade or reboot. Raises Refused.
 
     ``hosts`` are all servers and the selected agents, in the order of the inventory. In the plan, ``founder`` is the
     server that creates the cluster, if any, and ``contact`` is the one that provides the address and the token.
+    ``stages`` names the play in which each machine is changed.
     """
     _check_hosts(playbook, hosts)
     known = [host for host in hosts if host.machine]
@@ -91,30 +110,66 @@ def plan(playbook: str, hosts: Sequence[Host]) -> dict[str, Any]:
     selected = [host for host in known if host.is_selected]
     new = [host for host in selected if host.is_new]
     if members:
-        contact = max(members, key=lambda host: (host.machine.is_member_running, host.machine.is_k3s_running))
+        contact = max(members, key=lambda host: (host.machine.is_member_running, not host.is_down))
     elif playbook == "site":
         contact = _choose_founder(hosts)
     else:
         raise Refused("No server that could be inspected is a member of a cluster")
-    outdated = [host for host in known if not host.is_new and (host.has_other_package or host.has_other_k3s)]
-    warnings = []
-    if playbook == "site" and outdated:
-        text = f"The inventory names another version of dqlite-py or k3s than is installed on {_names(outdated)}"
-        remedy = "Correct the inventory, or run the playbook dqlite_py.k3s.upgrade"
-        if new and all(member in outdated for member in members):
-            raise Refused(f"{text}, so {_names(new)} would differ from the cluster. {remedy}")
-        warnings.append(f"{text}. {remedy}")
-    elif playbook != "site" and new:
-        warnings.append(f"Skipping {_names(new)}, which the playbook dqlite_py.k3s.site has not added yet")
-    changing = [host for host in selected if playbook == "site" or (playbook == "upgrade" and not host.is_new)]
+    notices = list(_compare_software(known) if playbook == "site" else ())
+    if playbook != "site" and new:
+        notices.append(f"Skipping {_names(new)}, which the playbook dqlite_py.k3s.site has not added yet")
+    if excluded := [host for host in members if host.is_down and not host.is_selected]:
+        notices.append(
+            f"k3s or dqlite-py is down on {_names(excluded)}, which --limit excludes. If the inventory has caused "
+            "that, the selected machines may fail in the same way"
+        )
+    changing = [host for host in selected if playbook == "site" or not host.is_new]
+    servers = [host for host in selected if host.is_server]
+    is_repair = playbook == "upgrade" and any(host.machine.is_member_failing for host in servers if not host.is_new)
+    lacks_voters = len(members) < _FAULT_TOLERANT_VOTERS and not allow_downtime
+    founder = "" if members else contact.name
     return {
-        "founder": "" if members else contact.name,
+        "founder": founder,
         "contact": contact.name,
         "new_hosts": [host.name for host in new],
         "is_serving": len(members) > 1 or any(host.machine.has_k3s_data for host in members),
-        "hosts": {host.name: _needs(host, contact, may_upgrade=playbook == "upgrade") for host in changing},
-        "notices": warnings,
+        "needs_all_members": playbook != "site" and bool(servers) and not is_repair,
+        "stages": {host.name: _stage(host, founder, lacks_voters=lacks_voters) for host in changing},
+        "hosts": {
+            host.name: _needs(host, contact, may_upgrade=playbook == "upgrade")
+            for host in changing
+            if playbook != "reboot"
+        },
+        "notices": notices,
     }
+
+
+def _stage(host: Host, founder: str, *, lacks_voters: bool) -> str:
+    """Return first, early_join, main or late_join.
+
+    A machine that is down precedes the running ones. If the inventory has broken it, a repeated run
+    therefore fails on it again, or repairs it, before it changes another one.
+    """
+    if host.is_server and host.is_new and host.name != founder:
+        # A join needs the cluster's new settings, but a third voter lets the others restart without downtime.
+        return "early_join" if lacks_voters or (host.machine.has_k3s_server and host.is_down) else "late_join"
+    is_broken = host.is_down and (host.is_server or host.machine.has_k3s_agent)
+    return "first" if host.name == founder or is_broken else "main"
+
+
+def _compare_software(known: Sequence[Host]) -> Iterator[str]:
+    """Yield the warnings of site, which replaces no software. Raises Refused if a new machine would differ."""
+    installed = [host for host in known if not host.is_new]
+    remedy = "Correct the inventory, or run the playbook dqlite_py.k3s.upgrade"
+    if outdated := [host for host in installed if host.has_other_version or host.has_other_k3s]:
+        text = f"The inventory names another version of dqlite-py or k3s than is installed on {_names(outdated)}"
+        new = [host for host in known if host.is_selected and host.is_new]
+        if new and all(host in outdated for host in installed if host.is_server):
+            raise Refused(f"{text}, so {_names(new)} would differ from the cluster. {remedy}")
+        yield f"{text}. {remedy}"
+    current = [host for host in installed if host not in outdated]
+    if rebuilt := [host for host in current if host.machine.package_sha256 and host.may_lack_package]:
+        yield f"The inventory names another build of dqlite-py than is installed on {_names(rebuilt)}. {remedy}"
 
 
 def _check_hosts(playbook: str, hosts: Sequence[Host]) -> None:
@@ -151,7 +206,7 @@ def _choose_founder(hosts: Sequence[Host]) -> Host:
 
 
 def _has_had_cluster(machine: Machine) -> bool:
-    is_running = machine.is_member_running or machine.is_k3s_running  # their data may be in other directories
+    is_running = machine.is_member_running or machine.is_k3s_active  # their data may be in other directories
     return is_running or machine.is_joining or machine.has_k3s_data or machine.has_k3s_agent
 
 
@@ -164,7 +219,7 @@ def _needs(host: Host, contact: Host, *, may_upgrade: bool) -> dict[str, Any]:
         if not contact.machine.k3s_version:
             raise Refused(f"{host.name} needs k3s. Set dqlite_py_k3s_version or dqlite_py_k3s_binary in the inventory")
         host = replace(host, software=replace(software, k3s_version=contact.machine.k3s_version))
-    needs_package = host.has_other_package and (may_replace or not machine.has_program)
+    needs_package = host.may_lack_package and (may_replace or not machine.has_program)
     if needs_package and re.match(r"0\.[0-5]\.", _package_version(software.package)):
         raise Refused(f"The playbooks install only dqlite-py 0.6.0 or later, and not {software.package}")
     return {

@@ -1,10 +1,10 @@
 ---
-- name: Create the directory for the package and k3s's installer
+- name: Create the directory for k3s's installer
   ansible.builtin.file:
     path: "{{ dqlite_py_cache }}"
     state: directory
     mode: "0700"
-  when: dqlite_py_host.needs_installer or dqlite_py_host.needs_package
+  when: dqlite_py_host.needs_installer
 
 - name: Copy k3s's installer
   ansible.builtin.copy:
@@ -54,13 +54,12 @@
     state: directory
   when: dqlite_py_k3s_config | length > 0 and not dqlite_py_inspection.machine.has_k3s_settings
 
-# Unlike to_nice_yaml, to_json decrypts values from Ansible Vault in every release.
 - name: Write k3s's settings
   ansible.builtin.copy:
-    content: "# Ansible replaces this file.\n{{ dqlite_py_k3s_config | to_json | from_json | to_nice_yaml }}"
-    dest: /etc/rancher/k3s/config.yaml.d/ansible.yaml
+    content: "{{ dqlite_py_k3s_settings_text }}"
+    dest: "{{ dqlite_py_k3s_settings_file }}"
     mode: "0600"
   no_log: true # they may include a token
   diff: false
-  when: dqlite_py_k3s_config | length > 0 or dqlite_py_inspection.machine.has_k3s_settings
+  when: dqlite_py_has_k3s_settings
   register: dqlite_py_k3s_settings

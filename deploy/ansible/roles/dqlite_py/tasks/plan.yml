@@ -9,13 +9,14 @@
   delegate_to: "{{ item }}"
   loop: "{{ groups.server | default([]) | reject('in', ansible_play_hosts_all) | list }}"
   when: inventory_hostname == ansible_play_hosts[0]
+  ignore_errors: true
   ignore_unreachable: true
   register: dqlite_py_other_inspections
 
 - name: Decide what each machine needs # noqa: run-once[task]
   dqlite_py.k3s.plan:
     playbook: "{{ dqlite_py_playbook }}"
-    other_inspections: "{{ hostvars[ansible_play_hosts[0]].dqlite_py_other_inspections.results | default([]) }}"
+    allow_downtime: "{{ dqlite_py_allow_downtime | bool }}"
   run_once: true
   register: dqlite_py_plan
 
@@ -25,4 +26,4 @@
     timeout_s: "{{ dqlite_py_quorum_timeout_s }}"
   delegate_to: "{{ dqlite_py_plan.contact }}"
   run_once: true
-  when: dqlite_py_playbook != 'site' and ansible_play_hosts | intersect(groups.server) | length > 0
+  when: dqlite_py_plan.needs_all_members

@@ -5,10 +5,15 @@
     timeout_s: "{{ dqlite_py_quorum_timeout_s }}"
   when: "'server' in group_names"
 
-- name: Reboot, and wait until k3s is ready
+- name: Reboot
   ansible.builtin.reboot:
-    test_command: systemctl is-active {{ 'k3s' if 'server' in group_names else 'k3s-agent' }}
     reboot_timeout: "{{ dqlite_py_start_timeout_s }}"
+
+- name: Wait until k3s runs
+  dqlite_py.k3s.wait_for_k3s:
+    role: "{{ 'server' if 'server' in group_names else 'agent' }}"
+    timeout_s: "{{ dqlite_py_start_timeout_s }}"
+  when: not ansible_check_mode
 
 - name: Wait until the member has caught up
   dqlite_py.k3s.ok_to_stop:
