@@ -88,6 +88,7 @@ def test_a_written_copy_of_a_single_server_yields_only_in_its_first_minute(age_s
     if tracker.successor:
         assert may_lack_writes(original, tracker.dismissal(copy, around, LogPosition(2, 20), 1).own)
     else:
+        tracker.on_reply(copy, url, original, 2 * YOUTH_S)  # the original has had time to stop
         assert tracker.conflicts(copy, 2 * YOUTH_S)
 
 
