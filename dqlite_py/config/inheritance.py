@@ -31,6 +31,7 @@ class Offer:
     variables: Mapping[str, str] = field(default_factory=dict)
     secret_names: Sequence[str] = ()  # the other variables for S3
     k3s_release: str = ""
+    backup_mounts: Sequence[str] = ()  # those of its destinations in the mount table, which includes bind mounts
 
 
 def s3_variables(environment: Mapping[str, str], names: str = S3_VARIABLES) -> dict[str, str]:

@@ -132,7 +132,7 @@ def test_a_destination_is_inherited_only_together_with_its_policy(
 def test_a_given_destination_is_reported_if_it_lacks_the_mount_of_the_other_servers(place: str, count: int) -> None:
     offer = Offer({"snapshot-dir": "/mnt/share/k3s"}, {"snapshot-dir": "/mnt/share"})
     mounted = joining(offer, f"--snapshot-schedule=@daily --snapshot-dir={place}")
-    unmounted = replace(mounted, cluster=replace(mounted.cluster, unmounted_destinations=("snapshot-dir",)))
+    unmounted = replace(mounted, cluster=replace(mounted.cluster, missing_mounts={Path("/mnt/share")}))
     assert [len([*mount_warnings(inherit(one, find_fault))]) for one in (mounted, unmounted)] == [0, count]
 
 
@@ -278,6 +278,9 @@ def test_a_join_takes_the_current_settings_that_work_on_its_machine_and_keeps_th
         assert saved(second) == {*tuning, share, retention}
 
         assert "/mnt/share is not mounted" in third.install_successfully(join)
+        third.check_output("dqlite-py service uninstall --data")
+        assert "/mnt/share is not mounted" in third.install_successfully(f"{join} {share}/")
+        assert retention in saved(third)
         third.check_output(f"dqlite-py service uninstall --data && {mount} && mkdir /mnt/share/k3s")  # it is root's
         commands = re.findall("cannot write.*run `(.*)`", third.install_successfully(join))
         assert saved(third) == tuning

@@ -80,7 +80,7 @@ def _check_restore(facts: Facts) -> None:
         raise StartRefused(
             reason=f"--restore would have no effect, because this member has data{origin}. Nothing was changed. To "
             f"roll its cluster back, run `dqlite-py service restore{option} {shlex.quote(given.value('restore'))}`. To "
-            f"rebuild it, delete its data and local backups with `dqlite-py service uninstall{option} --data`, and "
+            f"rebuild it, run `dqlite-py service uninstall{option} --data`, which also deletes its local backups, and "
             "repeat this command. To keep the data, omit --restore"
         )
 

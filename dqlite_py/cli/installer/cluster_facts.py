@@ -26,6 +26,7 @@ from dqlite_py.cluster.survey import RECOVERY_FIELD, Reply
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.inheritance import K3S_VERSION_FILE, Offer, find_k3s_release
 from dqlite_py.errors import DqliteError
+from dqlite_py.system.mount_table import mount_points
 from dqlite_py.system.tls.contexts import TlsFiles
 
 _ELECTION_WAIT_S: Final = 10.0
@@ -82,9 +83,11 @@ def _with_offer(facts: Facts, cluster: Cluster, servers: Sequence[str], token: C
     for url in servers if cluster.contact is Contact.RESPONDED else ():
         with suppress(EnrollmentFailed):  # it is stopped, or older than 0.6.0
             response = send_request(url, token, OFFER_REQUEST)
-            offer = Offer(**{one.name: response[one.name] for one in fields(Offer)})
+            offer = Offer(**{one.name: response[one.name] for one in fields(Offer) if one.name in response})
             missing = [name for name, point in offer.mount_points.items() if not _is_on_mount(offer.flags[name], point)]
             cluster = replace(cluster, k3s_release=offer.k3s_release, unmounted_destinations=tuple(missing))
+            theirs = {*map(Path, (*offer.mount_points.values(), *offer.backup_mounts))}
+            cluster = replace(cluster, missing_mounts=frozenset(theirs - mount_points("/proc/self/mounts")))
             return replace(cluster, offer=offer) if facts.may_inherit else cluster
     return cluster
 

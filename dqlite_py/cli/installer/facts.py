@@ -116,6 +116,7 @@ class Cluster:
     k3s_release: str = ""  # it is read only for a new k3s
     offer: Offer | None = None  # it is read only for a join; releases before 0.6.0 have none
     unmounted_destinations: tuple[str, ...] = ()  # the offered flags whose disks this machine lacks
+    missing_mounts: frozenset[Path] = frozenset()  # those of the member's backups that this machine lacks
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from os.path import normpath
+from pathlib import Path
 from typing import Final
 
 from dqlite_py.cli.installer.dependencies import S3
@@ -22,6 +23,7 @@ from dqlite_py.config.inheritance import (
     TIMING_FLAGS,
     Offer,
 )
+from dqlite_py.system.mount_table import innermost
 
 # The flags that a failed preparation gives up, in turn. No backup leaves the machine without its recipients.
 _FALLBACKS: Final = ("snapshot-mirror", "snapshot-dir", "snapshot-recipients", INHERITED_FLAGS)
@@ -192,13 +194,10 @@ def omission_warnings(facts: Facts) -> Iterator[str]:
 
 
 def mount_warnings(facts: Facts) -> Iterator[str]:
-    """Yield a warning for each given destination that is on a mount for the other servers, but not here."""
-    offer = facts.cluster.offer or Offer()
-    for name in facts.cluster.unmounted_destinations if facts.cluster.offer else ():
-        point = offer.mount_points[name]
-        for place in map(normpath, facts.settings.configured.values(DESTINATION_FLAGS)):
-            if place == normpath(offer.flags[name]) or f"{place}/".startswith(f"{point}/"):
-                yield f"{point} is not mounted here, unlike on another server, so the backups in {place} stay local"
+    """Yield a warning for each destination that is on a mount for the other servers, but not here."""
+    for place in facts.settings.configured.values(DESTINATION_FLAGS):
+        if point := innermost(facts.cluster.missing_mounts, Path(place)):
+            yield f"{point} is not mounted here, unlike on another server, so the backups in {place} stay local"
 
 
 def inherited_names(facts: Facts) -> list[str]:

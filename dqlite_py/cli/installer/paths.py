@@ -13,11 +13,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.layout import Program
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.errors import StartRefused
+from dqlite_py.system.mount_table import innermost, mount_points
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,14 +141,7 @@ def _in_quotes(path: Path) -> str:
 
 def _missing_mount(path: Path) -> Path | None:
     """Return the mount point at or above ``path`` that /etc/fstab lists and that is not mounted."""
-    missing = _mount_points("/etc/fstab") - _mount_points("/proc/self/mounts")
-    return next((parent for parent in (path, *path.parents) if parent in missing and parent.name), None)
-
-
-def _mount_points(table: str) -> set[Path]:
-    rows = (line.split() for line in read_text(Path(table)).splitlines())
-    places = (row[1] for row in rows if len(row) > 1 and not row[0].startswith("#") and row[1].startswith("/"))
-    return {Path(re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), place)) for place in places}
+    return innermost(mount_points("/etc/fstab") - mount_points("/proc/self/mounts"), path)
 
 
 def _prepare_directory(directory: Path, user: str) -> None:

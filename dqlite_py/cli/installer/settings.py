@@ -167,7 +167,7 @@ def validate(settings: Settings) -> None:
 @lru_cache(maxsize=64)  # the function is pure
 def _interpret(flags: Flags, variables: tuple[tuple[str, str], ...]) -> Flags:
     """Apply the server's own rules for negations, repetitions, aliases and the precedence of sources."""
-    given, is_switch = {}, commands_flags()
+    given, is_switch = dict[str, str](), commands_flags()
     for word in flags:
         with suppress(WrongFlag):  # ``validate`` reports it
             given |= {name_of(option): option.partition("=")[2] for option in as_options([word], is_switch)}
