@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import apsw
 
+from dqlite_py.config import load
 from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.kv.validation import request_overhead_bytes
 from dqlite_py.replica.core.free_space import FreeSpaceFloors, format_mib
@@ -39,6 +40,16 @@ class ServerLimits(NamedTuple):
     quota_bytes: int  # negative: no quota
     max_request_bytes: int
     fixed_flags: frozenset[str]  # the operator has chosen their values, so they must not be raised
+
+    @staticmethod
+    def read(flag_value: Callable[[str], str], *, may_raise: bool) -> ServerLimits:
+        """Parse the limits as the server does. ``flag_value`` returns "" for a flag that is not set."""
+        names = (QUOTA_FLAG, REQUEST_FLAG)
+        given = {name: value for name in names if (value := flag_value(name))}
+        values = load(given, {}, {}, checks_data_dir=False).limits
+        return ServerLimits(
+            values.quota_backend_bytes, values.max_request_bytes, frozenset(given if may_raise else names)
+        )
 
     def is_near_quota(self, size_bytes: int) -> bool:
         """Return whether ``status`` would warn of a keyspace of this size."""

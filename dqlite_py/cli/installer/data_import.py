@@ -8,7 +8,7 @@ from pathlib import Path
 from dqlite_py.cli.installer.credentials import store_variables
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import delete, say, warn
-from dqlite_py.config import ENV_PREFIX, load
+from dqlite_py.config import ENV_PREFIX
 from dqlite_py.errors import StartRefused
 
 
@@ -16,15 +16,11 @@ def import_data(settings: Settings, kind: str, source: str, copy: Path, *, is_mi
     """Import ``source`` as the snapshot ``copy``. If it does not fit, a migration raises StartRefused; others warn."""
     from dqlite_py.cli.progress import progress_bar  # these need installed packages
     from dqlite_py.transfer.fitted_import import SourceFile, import_for_server
-    from dqlite_py.transfer.limits import QUOTA_FLAG, REQUEST_FLAG, ServerLimits
+    from dqlite_py.transfer.limits import ServerLimits
 
-    names, path = frozenset((QUOTA_FLAG, REQUEST_FLAG)), settings.layout.environment_file
-    own = settings.flags if settings.config_file else settings.configured  # a file replaces the variables
-    given = {name: own.value(name) for name in names if own.value(name)}
-    values, fixed = load(given, {}, {}, checks_data_dir=False).limits, names if settings.config_file else given
-    limits = ServerLimits(values.quota_backend_bytes, values.max_request_bytes, frozenset(fixed))
     delete(copy)
-    file = SourceFile(kind, source, is_migration)
+    limits = ServerLimits.read(settings.configured.value, may_raise=not settings.config_file)
+    file, path = SourceFile(kind, source, is_migration), settings.layout.environment_file
     fit = import_for_server(file, str(copy), limits, str(settings.data_directory), progress_bar)
     say(".\n".join(fit.notes) + ".")
     if is_migration and fit.obstacles:

@@ -89,9 +89,8 @@ def with_imported_data(settings: Settings, migration: Migration) -> Settings:
 
 def running_etcd_urls(migration: Migration) -> tuple[str, ...]:
     """Return the other members of embedded etcd that run while this machine's data is not imported yet."""
-    if migration.source is Datastore.ETCD and migration.imports and _has_etcd_data(migration.etcd):
-        return tuple(filter(accepts_connections, _other_etcd_urls(migration)))
-    return ()
+    is_pending = migration.source is Datastore.ETCD and migration.imports and _has_etcd_data(migration.etcd)
+    return tuple(filter(accepts_connections, _other_etcd_urls(migration))) if is_pending else ()
 
 
 def _other_etcd_urls(migration: Migration) -> list[str]:
@@ -163,14 +162,14 @@ def undo_steps(migration: Migration, settings: Settings, k3s: K3s) -> Iterator[S
     """Yield the steps that return k3s to its old data, and keep the service's data in a subdirectory."""
     from dqlite_py.cli.installer.old_data import set_aside  # it needs installed packages
 
-    layout, is_etcd = settings.layout, migration.source is Datastore.ETCD
+    layout = settings.layout
     yield Step(f"check that k3s's old data is in {migration.databases}", partial(_require_old_data, migration))
     yield Step("check that no second cluster would remain", partial(_require_no_other_member, migration, settings))
     yield run("systemctl", "stop", K3S_UNIT)
     yield from remove_units(layout)
     aside = partial(set_aside, settings.data_directory, "before-undo")
     yield Step(f"move the data in {settings.data_directory} into a subdirectory", aside)
-    if is_etcd:
+    if migration.source is Datastore.ETCD:
         yield _move_etcd(migration.retired_etcd, migration.etcd)
     yield remove(
         k3s.drop_in, unit_drop_in(layout), former_cluster_file(settings), layout.join_marker, *restore.copies(layout)
