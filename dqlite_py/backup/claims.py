@@ -47,14 +47,17 @@ class _ClaimExpiry:
     """Tells the claim files of running servers from those of killed ones."""
 
     def __init__(self) -> None:
-        self._first_seen_s: dict[tuple[str, int], float] = {}  # of the files in the last listing
+        self._ages_s: dict[tuple[str, int], float] = {}  # of the files in the last listing
+        self._listed_s = 0.0
 
     async def remove_expired(self, files: Iterable[tuple[str, int]], now_s: float) -> list[str]:
         """Delete the expired ones of newly listed ``files``, given by path and size. Return the other paths."""
-        self._first_seen_s = {file: self._first_seen_s.get(file, now_s) for file in files}
+        # An outage that has delayed this listing has probably kept the writers from renewing, too.
+        elapsed_s, self._listed_s = min(now_s - self._listed_s, CLAIM_RENEW_INTERVAL_S), now_s
+        self._ages_s = {file: self._ages_s[file] + elapsed_s if file in self._ages_s else 0.0 for file in files}
         live = []
-        for (path, _), seen_s in self._first_seen_s.items():
-            if now_s - seen_s < CLAIM_EXPIRY_S:
+        for (path, _), age_s in self._ages_s.items():
+            if age_s < CLAIM_EXPIRY_S:
                 live.append(path)
             else:
                 await _remove(path)

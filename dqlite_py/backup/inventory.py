@@ -19,7 +19,7 @@ from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, KeyRequire
 from dqlite_py.backup.history import UNKNOWN_MARK
 from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
 from dqlite_py.backup.segments import ArchiveSegment, TimePeriod, to_ms
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused, SnapshotSummary
+from dqlite_py.backup.snapshot_file import SnapshotOrigin, SnapshotRefused, SnapshotSummary
 from dqlite_py.backup.snapshot_names import SnapshotName
 from dqlite_py.backup.storage import FileMissing
 
@@ -401,8 +401,8 @@ class BackupLister:
         except KeyRequired:
             if not self._identities:
                 raise
-        with SnapshotFileReader(path, self._identities) as opened:
-            return SnapshotSummary(opened.manifest.origin, opened.manifest.revision, (), is_encrypted=True)
+        manifest = snapshot_file.read_encrypted_manifest(path, self._identities)
+        return SnapshotSummary(manifest.origin, manifest.revision, (), is_encrypted=True)
 
 
 def _timelines(items: Iterable[ArchiveSegment | ListedSnapshot]) -> dict[int, Timeline]:

@@ -197,7 +197,7 @@ def open_snapshot_at_recovery_target(
                 reason=f"{path} is not a backup directory: a time, a revision or a timeline "
                 "requires the directory or bucket that has the archived changes"
             )
-        with SnapshotFileReader(path, identities) as snapshot:
+        with SnapshotFileReader(path, identities, scratch_dir=scratch_parent) as snapshot:
             yield snapshot
         return
     with scratch.temporary_directory(scratch_parent or "") as directory:
@@ -263,7 +263,7 @@ def _passes_preflight(recovery: _Recovery, base: ListedSnapshot, parent: str, ti
     reader, target, point, is_lenient = recovery
     last = point.last_index if target.revision is None else base.origin.index  # only a replay finds a revision
     try:
-        manifest = preflight.read_verified_manifest(base.file.path, reader.identities, tick)
+        manifest = preflight.read_verified_manifest(base.file.path, reader.identities, tick, parent)
         reached, peak_bytes = preflight.measure_replay(reader, manifest, last, tick)
     except SnapshotRefused as error:
         tick()  # raises if the cause was a cancellation
@@ -339,7 +339,7 @@ def replay_from_snapshot(
     """
     state = None
     try:
-        with SnapshotFileReader(base.file.path, reader.identities) as snapshot:
+        with SnapshotFileReader(base.file.path, reader.identities, scratch_dir=directory) as snapshot:
             state = LogReplayer(snapshot, directory, tick)
         if not is_target:
             _require_same_history(reader, base, state)

@@ -217,6 +217,16 @@ class SnapshotScheduler:
         if check_failure is not None and not has_saved:
             raise check_failure
         self._is_checked = True
+        if has_saved and is_s3_url(self._destination.location):
+            await self._remove_abandoned_uploads()
+
+    async def _remove_abandoned_uploads(self) -> None:
+        """Delete the uploads that the start had to spare, and those that an outage kept from being aborted."""
+        now_s = self._now_s()
+        try:
+            await run_in_backup_thread(lambda _: self._remove_unfinished(now_s, is_start=False))
+        except SnapshotRefused as error:  # a retry would save another snapshot
+            log.warning("cannot delete incomplete backup files", extra={"reason": error.reason})
 
     async def _find_missed_time(self) -> None:
         """Mark a snapshot as due if a scheduled time has passed since the newest automatic snapshot
@@ -232,6 +242,12 @@ class SnapshotScheduler:
 
         Blocks, so it runs in a worker thread.
         """
+        storage.create_destination(self._destination.location)
+        storage.probe_destination(self._destination.location)
+        self._remove_unfinished(now_s, is_start=True)
+
+    def _remove_unfinished(self, now_s: float, *, is_start: bool) -> None:
+        """Delete this member's unfinished snapshots; after the start, only old ones. Blocks."""
         location, node = self._destination.location, self._destination.member_name
         own = {
             snapshot_names.member_file_name_prefix(name, node)
@@ -242,10 +258,9 @@ class SnapshotScheduler:
             file = snapshot_names.parse_name(location, name)
             if file is None or not own & {file.series, snapshot_names.without_timeline(file.series)}:
                 return False
-            return file.series in own or not is_s3_url(location) or _is_abandoned(location, file, now_s)
+            is_earlier = is_start and file.series in own
+            return is_earlier or not is_s3_url(location) or _is_abandoned(location, file, now_s)
 
-        storage.create_destination(location)
-        storage.probe_destination(location)
         for name in storage.remove_unfinished_writes(location, is_own):
             log.info("incomplete backup file deleted", extra={"path": os.path.join(location, name)})
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import closing
+from functools import partial
 from typing import Final, NamedTuple
 
 from dqlite_py.backup import segments
+from dqlite_py.backup.daemon_thread import start_daemon_thread
 from dqlite_py.backup.encryption import AgeIdentities
 from dqlite_py.backup.history import UNKNOWN_MARK, HistoryMismatch, mark_of, marks_differ
 from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline, segment_end_ms
@@ -116,17 +118,16 @@ class TimelineReader:
         self, wanted: Sequence[SegmentPart]
     ) -> Generator[tuple[SegmentPart, Future[list[ArchivedEntry]]], None, None]:
         pending: deque[tuple[SegmentPart, Future[list[ArchivedEntry]]]] = deque()
-        with ThreadPoolExecutor(_READ_AHEAD_FILES) as pool:
-            for part in wanted:
-                while pending and (
-                    len(pending) >= _READ_AHEAD_FILES
-                    or part.segment.size_bytes + sum(p.segment.size_bytes for p, _ in pending) > _READ_AHEAD_BYTES
-                ):
-                    yield pending.popleft()
-                arguments = self.location, part.segment, self.identities
-                pending.append((part, pool.submit(segments.read_segment, *arguments)))
-            while pending:
+        for part in wanted:
+            while pending and (
+                len(pending) >= _READ_AHEAD_FILES
+                or part.segment.size_bytes + sum(p.segment.size_bytes for p, _ in pending) > _READ_AHEAD_BYTES
+            ):
                 yield pending.popleft()
+            read = partial(segments.read_segment, self.location, part.segment, self.identities)
+            pending.append((part, start_daemon_thread(read, "backup-read-ahead")))
+        while pending:
+            yield pending.popleft()
 
     # --- backwards ----------------------------------------------------------------------------
     def history_before(self, index: int) -> Iterator[SegmentPart]:
