@@ -52,7 +52,7 @@ class FileChecker:
         self._versions: dict[str, _Version] = {}
         self._inventory: BackupInventory | None = None  # of ``_versions``
         self._results: dict[str, _Result] = {}
-        self._are_etags_digests = False
+        self._are_etags_digests = True  # until an intact object disproves it, as with SSE-KMS
 
     def check(self, cluster_id: int, now_s: float, tick: Tick) -> FileCheck:
         """List the destination and read what is due. Raises SnapshotRefused if the destination fails."""
@@ -60,12 +60,13 @@ class FileChecker:
         names = _names_to_check(inventory.timeline(cluster_id))
         self._results = {name: self._results[name] for name in names if self._has_result(name)}
         due = [name for name in names if self._is_due(name, now_s)]
-        if self._is_bucket:
-            due = self._replaced_objects(due, now_s)
         read_bytes = 0
         while due and read_bytes < READ_BYTES_MAX:
             tick()
             version = self._versions[name := due.pop()]
+            if self._is_bucket and self._is_unchanged_object(name):
+                self._results[name] = _Result(version, now_s, "")
+                continue
             read_bytes += version.size_bytes
             with suppress(FileMissing):  # it has expired since the listing
                 self._results[name] = _Result(version, now_s, self._find_damage(name))
@@ -92,21 +93,20 @@ class FileChecker:
         result = self._results.get(name)
         return result is None or (not self._is_bucket and now_s - result.checked_s >= REREAD_INTERVAL_S)
 
-    def _replaced_objects(self, names: list[str], now_s: float) -> list[str]:
-        """Return those of ``names`` whose ETag is not the expected one, and accept the others."""
-        has_digest = {name: self._fingerprints.matches(name, "content", self._versions[name].tag) for name in names}
-        self._are_etags_digests |= any(has_digest.values())
-        replaced = []
-        for name in names:
-            version = self._versions[name]
-            is_same = self._fingerprints.matches(name, "etag", version.tag)
-            if is_same is False or (is_same is None and has_digest[name] is False and self._are_etags_digests):
-                replaced.append(name)
-                continue
-            if is_same is None:
-                self._fingerprints.record(name, "etag", version.tag)
-            self._results[name] = _Result(version, now_s, "")
-        return replaced
+    def _is_unchanged_object(self, name: str) -> bool:
+        """Return whether an object has the expected ETag. That of a new object is recorded."""
+        etag = self._versions[name].tag
+        is_same = self._fingerprints.matches(name, "etag", etag)
+        if is_same is None and not self._contradicts_upload(name):
+            self._fingerprints.record(name, "etag", etag)
+            return True
+        return bool(is_same)
+
+    def _contradicts_upload(self, name: str) -> bool:
+        """Return whether an object's ETag is the MD5 of other content than this member has uploaded."""
+        etag = self._versions[name].tag
+        is_digest = self._are_etags_digests and "-" not in etag  # the ETag of a multipart upload has a dash
+        return is_digest and self._fingerprints.matches(name, "content", etag) is False
 
     def _find_damage(self, name: str) -> str:
         """Read a file, and return why it is unusable; empty if it is intact. Raises SnapshotRefused."""
@@ -126,6 +126,7 @@ class FileChecker:
                 return self._confirm_read_error(path)
             return error.reason
         if self._is_bucket:
+            self._are_etags_digests &= not self._contradicts_upload(name)
             self._fingerprints.record(name, "etag", self._versions[name].tag)
         return ""
 

@@ -14,9 +14,9 @@ from random import Random
 import pytest
 
 from dqlite_py.api.backup_health import check_backup_files
-from dqlite_py.backup import file_checker, s3, storage
+from dqlite_py.backup import file_checker, s3, snapshot_names, storage
 from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS
-from dqlite_py.backup.fingerprints import Fingerprints
+from dqlite_py.backup.fingerprints import Fingerprints, content_digest
 from dqlite_py.backup.health import AuditResult
 from dqlite_py.backup.inventory import BackupLister
 from dqlite_py.backup.key_history import named_snapshots
@@ -70,12 +70,12 @@ class Site:
     def changes(self) -> list[Path]:
         return [self.place / one.name for one in segments_in(self.place) if one.first_index <= one.last_index]
 
-    def restores(self, newest: Path) -> bool:
-        """Return whether the directory yields the present data, and the snapshot ``newest`` is usable if it exists."""
+    def restores(self) -> bool:
+        """Return whether the directory yields the present data, and its newest snapshot is usable."""
         out = str(self.root / "out.zip")
         try:
-            if newest.exists():
-                with SnapshotFileReader(str(newest), self.identities) as snapshot:
+            for newest in snapshot_names.list_snapshots(str(self.place))[:1]:
+                with SnapshotFileReader(newest.path, self.identities) as snapshot:
                     snapshot.verify()
             manifest = write_snapshot_at(
                 str(self.place), RecoveryTarget(), out, warn=print, identities=self.identities, accepts_older=True
@@ -111,7 +111,7 @@ def test_the_verdict_agrees_with_a_restore_and_clears_after_a_repair(tmp_path: P
     async def script() -> None:
         for _ in range(rng.randint(1, 2)):
             await site.write(rng.randint(1, 2))
-            newest = site.save()
+            site.save()
         await site.write(rng.randint(1, 3))
         for _ in range(8):
             assert await site.verdict() == AuditResult()
@@ -120,7 +120,7 @@ def test_the_verdict_agrees_with_a_restore_and_clears_after_a_repair(tmp_path: P
             originals = {path: path.read_bytes() for path in rng.sample(files, rng.randint(1, 2))}
             for path in originals:
                 spoil(path, rng)
-            restores, error = site.restores(newest), (await site.verdict()).restore_error
+            restores, error = site.restores(), (await site.verdict()).restore_error
             assert bool(error) != restores, error
             assert not error or any(path.name in error for path in originals)
             for path, content in originals.items():
@@ -217,6 +217,21 @@ def test_only_replaced_objects_are_downloaded(tmp_path: Path, monkeypatch: pytes
     assert (damage_after_restart(), opened[1:]) == ({damaged.name}, [damaged.name])
     flip(damaged)
     assert (damage_after_restart(), len(opened)) == (set(), 1)
+
+
+def test_etags_that_are_no_digests_cost_one_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    site, opened, open_file = Site(tmp_path), [], storage.open_file
+    site.run(lambda: site.write(3), 30)
+    fingerprints = Fingerprints("s3://bucket", tmp_path / "record")
+    for path in site.changes():
+        fingerprints.record(path.name, "content", content_digest([path.read_bytes()]))
+    listing = [(path.name, path.stat().st_size, "opaque") for path in site.place.iterdir()]
+    monkeypatch.setattr(s3, "list_object_versions", lambda _: listing)
+    monkeypatch.setattr(
+        storage, "open_file", lambda path: opened.append(path) or open_file(str(site.place / os.path.basename(path)))
+    )
+    check = file_checker.FileChecker("s3://bucket", fingerprints).check(site.member.cluster_id, 0, bool)
+    assert (check.damage, sum(path.endswith(".changes") for path in opened)) == ({}, 1)
 
 
 def test_fingerprints_outlast_a_torn_line_and_stay_small(tmp_path: Path) -> None:
