@@ -56,7 +56,7 @@ class _Service:
         self._lock = threading.Lock()
         self._session: Any = None
         self._clients: dict[float, Any] = {}  # by timeout
-        self.has_responded = False
+        self.is_known = False  # it has responded, or is trusted to exist
         self._outage_began_s: float | None = None
 
     def client(self, timeout_s: float) -> Any:
@@ -93,7 +93,7 @@ class _Service:
 
     def record_response(self) -> None:
         """Record that the service is reachable."""
-        self.has_responded, self._outage_began_s = True, None
+        self.is_known, self._outage_began_s = True, None
 
     def record_failure(self) -> float:
         """Record a transient failure, and return the monotonic time until which to wait for the service.
@@ -103,7 +103,7 @@ class _Service:
         """
         self.close_idle_connections()  # a router may have forgotten them, and each would time out
         began_s = self._outage_began_s = self._outage_began_s or time.monotonic()
-        return began_s + STALL_TIMEOUT_S if self.has_responded else 0.0
+        return began_s + STALL_TIMEOUT_S if self.is_known else 0.0
 
 
 _services: dict[object, _Service] = {}
@@ -120,6 +120,11 @@ def _service() -> _Service:
                 _services.popitem()[1].close_idle_connections()
             _services[key] = _Service()
         return _services[key]
+
+
+def trust_endpoint() -> None:
+    """Make even the first request wait for an outage to end, as suits a process that nobody watches."""
+    _service().is_known = True
 
 
 def close_idle_connections() -> None:
@@ -165,7 +170,7 @@ def call(bucket: str, request: Callable[[Any], T], body_bytes: int = 0, *, waits
     service, timeout_s = _service(), STALL_TIMEOUT_S
     if body_bytes > _SMALL_BODY_BYTES:
         timeout_s += -(-body_bytes // _BODY_STEP_BYTES) * _BODY_STEP_BYTES / _SLOWEST_BYTES_PER_S
-        if not service.has_responded:  # otherwise an outage during this request would pass for a wrong endpoint
+        if not service.is_known:  # otherwise an outage during this request would pass for a wrong endpoint
             call(bucket, lambda client: _ping(client, bucket))
     attempts = 0
     while True:

@@ -14,7 +14,7 @@ from dqlite_py.backup.inventory import BackupInventory, BackupLister
 from dqlite_py.backup.newest import TimelineCopy, find_newest, is_empty
 from dqlite_py.backup.restore import RestoreSource, StagedDatabases
 from dqlite_py.backup.s3 import is_s3_url
-from dqlite_py.backup.s3_client import STALL_TIMEOUT_S
+from dqlite_py.backup.s3_client import STALL_TIMEOUT_S, trust_endpoint
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.backup.threads import run_in_backup_thread
@@ -32,6 +32,7 @@ class AutoRestore:
     """The restore of one start. Methods raise SnapshotRefused."""
 
     def __init__(self, config: ServerConfig) -> None:
+        trust_endpoint()
         self._identities = restore_identities(config)
         locations = filter(None, (config.snapshots.directory, config.snapshots.mirror))
         self._listers = {one: BackupLister(one, self._identities) for one in locations}

@@ -270,8 +270,10 @@ async def _stage_requested_backup(
     if not state.manifest.index:
         log.warning("--restore ignored: the cluster still exists, and this server is rejoining it")
         return None
+    from dqlite_py.backup.s3_client import trust_endpoint
     from dqlite_py.server.restore_source import build_restore_source
 
+    trust_endpoint()
     return await _stage_backup(config, datadir, disk, build_restore_source(config, config.join.restore))
 
 
