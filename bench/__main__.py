@@ -11,6 +11,7 @@
 - ``http``: SQL over HTTP compared with etcd's puts, under h2load.
 - ``transfers``: moving a gigabyte in and out, and the latency of concurrent requests.
 - ``rewind``: point-in-time recovery of a gigabyte from a bucket.
+- ``uplink``: the share of a slow link that an upload to a bucket uses.
 - ``links``: put latency over slow links, and with 1 to 7 members.
 - ``fast-paths``: the CPU time that each fast path saves.
 - ``calls``: the number of function calls between a request and its response.
@@ -44,6 +45,7 @@ from bench import (
     sql,
     sql_peers,
     transfers,
+    uplink,
 )
 from bench.call_budget import find_rises, load_budget, record_budget
 from bench.calls import REPETITIONS, call_report, traced_cluster
@@ -463,6 +465,13 @@ def run_rewind(arguments: argparse.Namespace) -> int:
     return 1 if results["failed"] else 0
 
 
+def run_uplink(arguments: argparse.Namespace) -> int:
+    print(uplink.HEADER)
+    for upload in uplink.measure(arguments.rates, arguments.seconds, is_proxied=arguments.proxy):
+        print(upload.row(), flush=True)
+    return 0
+
+
 def run_links(arguments: argparse.Namespace) -> int:
     results = result_header(f"{arguments.rounds} rounds of {arguments.seconds:g} s per load, values of 256 bytes")
     members = [int(count) for count in arguments.members.split(",")]
@@ -688,6 +697,13 @@ def add_rewind_arguments(subparser: argparse.ArgumentParser, results: Path) -> N
     subparser.add_argument("--out", type=Path, default=results)
 
 
+def add_uplink_arguments(subparser: argparse.ArgumentParser) -> None:
+    subparser.set_defaults(command=run_uplink)
+    subparser.add_argument("--rates", type=float, nargs="+", default=[2, 100], help="rates of the link, in Mbit/s")
+    subparser.add_argument("--seconds", type=float, default=40, help="time that the data needs at the full rate")
+    subparser.add_argument("--proxy", action="store_true", help="upload through an HTTP proxy")
+
+
 def add_fast_path_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     subparser.set_defaults(command=run_fast_paths)
     subparser.add_argument("--only", nargs="+", choices=list(PATCHES), help="fast paths to measure")
@@ -734,6 +750,7 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.add_argument("--out", type=Path, default=results)
     add_overload_arguments(commands.add_parser("overload", help="send more puts than a cluster can execute"))
     add_rewind_arguments(commands.add_parser("rewind", help="rewind a day from a bucket"), results)
+    add_uplink_arguments(commands.add_parser("uplink", help="upload snapshots over a limited link"))
     add_links_arguments(commands.add_parser("links", help="measure puts by round-trip time and cluster size"), results)
     add_fast_path_arguments(commands.add_parser("fast-paths", help="measure each fast path"), results)
     subparser = commands.add_parser("report", help="regenerate a report from its JSON results")
