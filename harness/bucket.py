@@ -17,6 +17,7 @@ from typing import Any
 HOST = "127.0.0.1"
 BUCKET = "backups"
 ADMIN = "admin"
+DOMAIN = "s3.test"  # the server also takes a bucket's name from the host BUCKET.DOMAIN
 START_TIMEOUT_S = 120.0
 SERVICES = ("master", "volume", "filer", "s3")
 
@@ -134,6 +135,7 @@ class BucketServer:
             "volume.minFreeSpace": "64MiB",
             "filer.localSocket": "filer.sock",
             "s3": "true",
+            "s3.domainName": DOMAIN,
             "s3.config": "users.json",
             "s3.iam.config": "iam.json",
             "s3.localSocket": "s3.sock",

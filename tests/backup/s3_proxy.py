@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import ssl
 import threading
 from collections.abc import Callable
 from contextlib import closing
@@ -16,9 +17,11 @@ FAULTS = ("unavailable", "lost-response", "truncated-response", "damaged-request
 class FaultInjectingProxy(ThreadingHTTPServer):
     """``choose_fault`` gets each request's method and path, and returns one of FAULTS or ""."""
 
-    def __init__(self, upstream_port: int) -> None:
+    def __init__(self, upstream_port: int, tls: ssl.SSLContext | None = None) -> None:
         super().__init__((HOST, 0), _Handler)
-        self.url = f"http://{HOST}:{self.server_port}"
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
+        self.url = f"{'https' if tls else 'http'}://{HOST}:{self.server_port}"
         self.upstream_port = upstream_port
         self.requests: list[str] = []
         self.client_ports: set[int] = set()

@@ -6,7 +6,10 @@ import json
 import os
 import random
 import re
+import socket
 import sqlite3
+import ssl
+import subprocess
 import sys
 import threading
 import time
@@ -15,6 +18,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import urlsplit
 
 import pyrage
 import pytest
@@ -26,7 +30,8 @@ from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.storage import FileMissing
 from dqlite_py.cli.main import main
-from harness.bucket import BUCKET, HOST, BucketServer, why_no_bucket
+from harness.bucket import BUCKET, DOMAIN, HOST, BucketServer, why_no_bucket
+from harness.pki import Authority
 from harness.ports import free_ports
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Dqlite, Options
@@ -34,7 +39,7 @@ from tests.backup.destination_model import Crash, DestinationModel, new_key
 from tests.backup.s3_proxy import FAULTS, FaultInjectingProxy
 from tests.backup.snapshots import ORIGIN, keyspace
 from tests.docs.pages import DOCS, code_blocks
-from tests.kit.requirements import Requirement, requires
+from tests.kit.requirements import Requirement, require_program, requires
 
 pytestmark = pytest.mark.process
 
@@ -322,6 +327,74 @@ def test_a_rotated_credentials_file_needs_no_restart(
         storage.list_files(place)
     file.write_text(f"[default]\naws_access_key_id={user}\naws_secret_access_key={secret}\n")
     assert storage.list_files(place) == []
+
+
+def use_http_proxy(monkeypatch: pytest.MonkeyPatch, url: str, endpoint: str) -> None:
+    for name in ("http_proxy", "https_proxy", "no_proxy"):
+        monkeypatch.setenv(name, "" if name == "no_proxy" else url)
+        monkeypatch.setenv(name.upper(), os.environ[name])
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", endpoint)
+
+
+def test_a_bucket_is_addressed_by_host_name_with_the_documented_file(
+    proxy: FaultInjectingProxy, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (block,) = (block for block in code_blocks(DOCS / "backup-storage.md") if block.language == "ini")
+    (tmp_path / "aws.conf").write_text(block.text)
+    monkeypatch.setenv("AWS_CONFIG_FILE", f"{tmp_path}/aws.conf")
+    use_http_proxy(monkeypatch, proxy.url, f"http://{DOMAIN}")  # so that the name needs no DNS
+    place, content = f"s3://{BUCKET}/by-host", os.urandom(PART_BYTES + 1)
+    storage.probe_destination(place)
+    storage.store_bytes(f"{place}/a", [content])
+    assert storage.read_bytes(f"{place}/a") == content
+    assert {urlsplit(request.split()[1]).netloc for request in proxy.requests} == {f"{BUCKET}.{DOMAIN}"}
+
+
+def test_only_requests_to_s3_use_the_proxy_of_the_environment(
+    proxy: FaultInjectingProxy, place: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The proxy passes every request to S3, so any other connection through it would fail."""
+    monkeypatch.setenv("KIT_STARTS", "whole")  # the servers need this process's environment
+    with Cluster(Dqlite(), 2, options=Options(extra=(f"--snapshot-dir={place}", "--snapshot-changes=1s"))) as cluster:
+        with monkeypatch.context() as patch:
+            use_http_proxy(patch, proxy.url, f"http://{DOMAIN}")
+            environment = dict(os.environ)
+        for member in cluster.members:
+            member.environment = environment
+        cluster.start()
+        command = [sys.executable, "-m", "dqlite_py", "snapshot", "save", f"--dir={place}"]
+        done = run([*command, f"--endpoints={cluster.endpoints[1]}"], 120.0, env=environment)
+        assert done.returncode == 0, done.stderr
+        eventually(lambda: any(re.match("PUT .*/base-", one) for one in proxy.requests), "a base snapshot", 60.0)
+    assert {urlsplit(request.split()[1]).netloc for request in proxy.requests} == {DOMAIN}
+
+
+def test_transfers_with_tls_are_tunnelled_through_a_real_proxy(
+    server: BucketServer, place: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def listens() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex((HOST, port)) == 0
+
+    require_program("tinyproxy", "tinyproxy-bin")
+    authority, port = Authority(tmp_path, with_key_identifiers=True), next(free_ports())
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    pair, content, faults = authority.issue("s3"), os.urandom(PART_BYTES + 1), iter(["lost-response"])
+    tls.load_cert_chain(pair.certificate, pair.key)
+    (tmp_path / "conf").write_text(f"Listen {HOST}\nPort {port}\nLogLevel Connect\n")
+    command = ["tinyproxy", "-d", "-c", f"{tmp_path}/conf"]
+    with FaultInjectingProxy(server.port, tls) as front, subprocess.Popen(command, stdout=subprocess.PIPE) as tunnel:
+        try:
+            eventually(listens, "tinyproxy listens")
+            use_http_proxy(monkeypatch, f"http://{HOST}:{port}", front.url)
+            monkeypatch.setenv("AWS_CA_BUNDLE", str(authority.path))
+            front.choose_fault = lambda request: next(faults, "") if "partNumber" in request else ""
+            storage.store_bytes(f"{place}/a", [content])
+            assert storage.read_bytes(f"{place}/a") == content
+        finally:
+            s3_client.close_idle_connections()
+            tunnel.terminate()
+        assert f"CONNECT {HOST}:{front.server_port}".encode() in tunnel.communicate()[0]
 
 
 def test_check_config_warns_about_an_unreachable_bucket(
