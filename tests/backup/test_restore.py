@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ from dqlite_py.journal.datadir import RESTORE_DIRECTORY, DataDir
 from dqlite_py.kv import store
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.system.disk import OsDisk
+from tests.backup.destination_model import new_key
 from tests.backup.restored_member import ORIGIN, beginning
 from tests.backup.snapshots import keyspace, table
 
@@ -69,6 +71,25 @@ def test_a_restore_creates_the_first_members_directory(snapshot: str, tmp_path: 
     restore_data_dir(RestoreSource(snapshot), str(target), OsDisk(), beginning())
     assert_complete_member(target)
     assert {path.name for path in tmp_path.iterdir()} == {"etcd", "app", "saved.zip", "data"}
+
+
+@pytest.mark.parametrize("source", ["file", "directory", "directory without sidecar"])
+def test_an_encrypted_backup_needs_no_temporary_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    def refuse() -> str:
+        raise FileNotFoundError(2, "No usable temporary directory found")
+
+    (recipients, identities), path = new_key(), tmp_path / "backups/scheduled-n1-1700000000.zip.age"
+    path.parent.mkdir()
+    databases = [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)]
+    snapshot_file.write_snapshot(str(path), ORIGIN, databases, recipients=recipients)
+    if "sidecar" in source:
+        Path(f"{path}.json").unlink()
+    monkeypatch.setattr(tempfile, "gettempdir", refuse)
+    backup = RestoreSource(str(path if source == "file" else path.parent), identities=identities)
+    restore_data_dir(backup, str(tmp_path / "data"), OsDisk(), beginning())
+    assert_complete_member(tmp_path / "data")
 
 
 @pytest.mark.parametrize("name", ["", "identity.json", "notes.txt"])

@@ -275,6 +275,19 @@ def test_a_start_spares_the_last_snapshot_that_its_predecessor_may_be_uploading(
     assert [name for name, _ in storage.list_files(place) if name.endswith(".json")] == [f"{recent}.json"]
 
 
+@pytest.mark.long
+def test_a_running_server_aborts_an_old_upload_after_its_next_snapshot(place: str) -> None:
+    options = Options(extra=(f"--snapshot-dir={place}", "--snapshot-schedule=* * * * *"))
+    with Cluster(Dqlite(), size=1, options=options) as cluster:
+        cluster.members[0].may_fork = False
+        cluster.start().members[0].wait_log(b"snapshot saved", 120)
+        recent, old = (f"base-n1-{7:016x}-{time.time() - age_s:.0f}.zip" for age_s in (0, 7200))
+        for name in recent, old:
+            s3.start_upload(f"{place}/{name}")
+        cluster.members[0].wait_log(b"incomplete backup file deleted", 120)
+    assert [name for name, _ in s3.unfinished_uploads(place)] == [recent]
+
+
 def test_only_own_abandoned_uploads_are_aborted(place: str) -> None:
     for name in ("own.zip", "own.zip", "foreign.zip", "deeper/own.zip"):
         s3.start_upload(f"{place}/{name}")
