@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.backup import segments, storage
+from dqlite_py.backup import s3_client, segments, storage
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
@@ -115,6 +115,7 @@ def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         for name, value in (server.environment() | {"KIT_STARTS": "whole"}).items():
             monkeypatch.setenv(name, value)
         yield f"s3://{BUCKET}/edge"
+        s3_client.close_idle_connections()
 
 
 @pytest.mark.parametrize("kind", ["directory", pytest.param("bucket", marks=pytest.mark.long)])
