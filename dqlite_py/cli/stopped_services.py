@@ -12,9 +12,12 @@ from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.layout import Layout, known_services
 from dqlite_py.cli.recovery.unfinished import unfinished_recovery
+from dqlite_py.cli.service_unit import systemctl
 from dqlite_py.errors import DqliteError
 from dqlite_py.status.findings import ClusterView, UnreachableServer
 from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON
+from dqlite_py.system.escaping import printable
+from dqlite_py.system.notify import FAILED_STATUS_PREFIX
 
 # A user who merely lacks permission gets EACCES.
 _DISK_FAULT_BY_ERRNO: Final[dict[int | None, str]] = {
@@ -41,13 +44,22 @@ def _explained(server: UnreachableServer) -> UnreachableServer:
                     return _recovery(server, layout) or server
                 directory = settings.data_directory
                 cause = _disk_fault(server, layout, directory) or _recovery(server, layout)
-                return cause or _dismissal(server, layout, directory) or server
+                return cause or _dismissal(server, layout, directory) or _last_failure(server, layout) or server
     return server
 
 
 def _recovery(server: UnreachableServer, layout: Layout) -> UnreachableServer | None:
     found = unfinished_recovery(layout)
     return UnreachableServer(server.target, found.problem, found.remedy) if found else None
+
+
+def _last_failure(server: UnreachableServer, layout: Layout) -> UnreachableServer | None:
+    """Quote the error with which the server has exited. It names a remedy, and another start would only repeat it."""
+    status = systemctl("show", "--property=StatusText", "--value", layout.unit).strip()
+    if not status.startswith(FAILED_STATUS_PREFIX):
+        return None
+    reason = f"{layout.unit} has failed: {printable(status.removeprefix(FAILED_STATUS_PREFIX).rstrip('.'))}"
+    return UnreachableServer(server.target, reason, f"`journalctl -u {layout.name}` shows its log")
 
 
 def _disk_fault(server: UnreachableServer, layout: Layout, directory: Path) -> UnreachableServer | None:

@@ -14,11 +14,18 @@ from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget,
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ADVERTISE_ADVICE, ClusterView, ServerReport, UnreachableServer
+from dqlite_py.status.formatting import LATE_RESPONSE_REASON
 
 R = TypeVar("R")
 
 MAX_PARALLEL_QUERIES: Final = 16
 MAX_DISCOVERY_ROUNDS: Final = 3  # each can discover members that the previous one did not list
+_CREDENTIALS_PROBE_TIMEOUT_S: Final = 0.5
+_NO_CREDENTIALS_REASON: Final = "it requires credentials, and seems to have no quorum"
+_NO_CREDENTIALS_ADVICE: Final = (
+    "check that the other members run. A login with --user NAME:PASSWORD needs a quorum, but a user's client "
+    "certificate (--cert and --key) does not"
+)
 
 
 def survey_cluster(
@@ -105,7 +112,7 @@ def _query_server(
     target = connection.target
     try:
         with connection as server:
-            status = server.call(rpc_pb2.StatusRequest())
+            status = _status(server)
             members = _members(server)
             described = _describe(server, admin_pb2.DescribeRequest(check_backups=checks_backups))
     except ServerCallFailed as error:
@@ -115,6 +122,27 @@ def _query_server(
     certificate = _server_certificate(target) if known is None else known.certificate
     description = described or admin_pb2.DescribeResponse()
     return ServerReport(target, status, members, described is None, description, certificate)
+
+
+def _status(server: ServerConnection) -> rpc_pb2.StatusResponse:
+    """Return a server's response to Maintenance.Status. Raises ServerCallFailed.
+
+    A server needs a quorum to refuse this call for a lack of credentials, but not to refuse Admin.Describe.
+    """
+    try:
+        return cast(rpc_pb2.StatusResponse, server.call(rpc_pb2.StatusRequest()))
+    except ServerCallFailed as error:
+        if error.cause == LATE_RESPONSE_REASON and _requires_credentials(server):
+            raise ServerCallFailed(server.target, _NO_CREDENTIALS_REASON, _NO_CREDENTIALS_ADVICE) from error
+        raise
+
+
+def _requires_credentials(server: ServerConnection) -> bool:
+    try:
+        server.call(admin_pb2.DescribeRequest(), _CREDENTIALS_PROBE_TIMEOUT_S)
+    except ServerCallFailed as error:
+        return "user name is empty" in error.cause
+    return False
 
 
 def _server_certificate(target: ServerTarget) -> admin_pb2.DatedFile | None:

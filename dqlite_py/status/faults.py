@@ -20,8 +20,8 @@ SILENT_ADVICE: Final = (
     "check whether its machine is off, frozen or out of memory, and whether the network drops its packets"
 )
 DROPPED_PACKETS_ADVICE: Final = (
-    "connections between running members time out, so check the network for packet loss, for a firewall rule, "
-    "and for a wrong MTU"
+    "connections between running members time out. If one has just started at a new address, retry in a minute. "
+    "Otherwise, check the network for packet loss, for a firewall rule, and for a wrong MTU"
 )
 CONNECTED_ADVICE: Final = "the members are connected, so check their logs for slow disks and for a lack of CPU time"
 EXITED_ADVICE: Final = "start it. If it exits again, its log ends with the cause, such as a read-only disk"

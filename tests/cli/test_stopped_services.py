@@ -55,3 +55,19 @@ def test_status_tells_a_read_only_disk_from_a_lack_of_permission(
         Layout().flags_file.write_text(f"--cluster-init\n--listen-client-urls=http://{address}\n")
         assert main(["status", f"--endpoints={address}"]) == 1
     assert (f"{Layout().data} is read-only" in capsys.readouterr().err) == (code == errno.EROFS)
+
+
+@pytest.mark.parametrize("status", ["failed: its disk is an older copy", "stopping"])
+def test_status_quotes_the_error_with_which_the_service_has_exited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], status: str
+) -> None:
+    monkeypatch.setattr("dqlite_py.cli.installer.layout._ETC", tmp_path)
+    monkeypatch.setattr(Layout, "state", tmp_path)
+    monkeypatch.setattr("dqlite_py.cli.stopped_services.systemctl", Mock(return_value=f"{status}\n"))
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{unused.getsockname()[1]}"
+        Layout().settings.mkdir()
+        Layout().flags_file.write_text(f"--cluster-init\n--listen-client-urls=http://{address}\n")
+        assert main(["status", f"--endpoints={address}"]) == 1
+    assert (status.removeprefix("failed: ") in capsys.readouterr().err) == status.startswith("failed")

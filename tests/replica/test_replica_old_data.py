@@ -75,6 +75,7 @@ def test_a_member_with_older_data_stops_with_a_remedy(tmp_path: Path, kind: type
         reason = await _why_it_ended(victim)
         assert f"entry {acknowledged}" in reason
         assert f"`dqlite-py member remove {victim.number:x}`" in reason
+        assert "dqlite-py service rejoin" in reason
         assert "--server" in reason
         await _replace(cluster, victim)
         await put(leader, b"after")

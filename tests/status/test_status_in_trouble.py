@@ -10,6 +10,7 @@ import pytest
 
 import dqlite_py
 from dqlite_py.cli.main import main
+from dqlite_py.pb import rpc_pb2 as rpc
 from harness.mixed_versions import released_server, runs_as
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.released import OLDEST_PEER
@@ -23,6 +24,17 @@ def findings(member: ServerProcess) -> str:
     status, body = page(member, "/status/now")
     assert status == 200, body
     return "\n".join(f"{one['what']}: {one['remedy']}" for one in json.loads(body)["findings"])
+
+
+def test_status_asks_for_credentials_without_a_quorum(capsys: pytest.CaptureFixture[str]) -> None:
+    with Cluster(size=2) as cluster:
+        first, second = cluster.start().members
+        first.client.call(rpc.AuthUserAddRequest(name="root", password="password"))
+        first.client.call(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+        first.client.call(rpc.AuthEnableRequest())
+        second.kill()
+        assert main(["status", "--endpoints", first.address.client]) == 1
+        assert "--user" in capsys.readouterr().err
 
 
 def test_the_page_names_dead_members_and_explains_a_lost_quorum() -> None:

@@ -676,6 +676,7 @@ def data_divergence_error(member_id: int, error: AcknowledgedEntriesLost | Commi
             "docs/disaster-recovery.md). Then"
         )
     return DataDiverged(
-        reason=f"{finding} remove this member (`dqlite-py member remove {member_id:x}`), empty its data directory and "
-        "start it again with --server"
+        reason=f"{finding} remove this member (`dqlite-py member remove {member_id:x}`), and let it join again: on "
+        "an installed service, run `dqlite-py service rejoin --server URL`; on any other server, empty the data "
+        "directory and start it with --server"
     )
