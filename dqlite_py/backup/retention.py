@@ -111,10 +111,13 @@ def prune_automatic_backups(
     policy: RetentionPolicy,
     now_s: float,
     on_deleted: Callable[[str], None],
+    *,
+    is_retry: bool = False,
 ) -> None:
     """Delete the expired backups that a cluster's servers saved automatically. Blocks.
 
-    ``on_deleted`` is called with each path. Raises SnapshotRefused.
+    ``on_deleted`` is called with each path. Pass ``is_retry`` after a failure, which may have deleted
+    snapshots but left their changes. Raises SnapshotRefused.
     """
     timeline = inventory.timeline(cluster_id)
     own = automatic_snapshots(timeline, members)
@@ -124,7 +127,7 @@ def prune_automatic_backups(
     bases = [s for s in (own if has_moved_on else timeline.snapshots) if s not in to_delete]
     _delete_snapshots(to_delete, on_deleted)
     # A new base alone expires nothing: the base of older changes may be kept elsewhere.
-    old = obsolete_segments(timeline, bases) if to_delete else []
+    old = obsolete_segments(timeline, bases) if to_delete or is_retry else []
     # Once the schedule has moved on, an unreadable snapshot that needs these changes has expired too.
     if old and not has_moved_on and (reason := _reason_to_keep_segments(inventory)):
         raise SnapshotRefused(reason=reason)

@@ -85,6 +85,7 @@ class SnapshotScheduler:
         self._next_s = 0.0  # when the schedule is due next
         self._due_s: float | None = None  # the scheduled time whose snapshot is still missing
         self._is_checked = False
+        self._prune_at_s: float | None = None  # when to retry a failed deletion
         self._failures_in_a_row = self._denials_in_a_row = 0
         self._needs_first_base = self._is_only_writer = self._has_saved_first_base = False
         self.has_responded = asyncio.Event()  # the destination was listed and probed
@@ -175,6 +176,8 @@ class SnapshotScheduler:
                     await wanted.wait()
             if retry_at_s is None and not await self._is_mounted():
                 return
+            if retry_at_s is None and self._prune_at_s is not None and self._clock.now_s() >= self._prune_at_s:
+                await self._retry_pruning()
             # The clock may have been put back by years.
             self._next_s = min(self._next_s, self._next_after_now())
         self._due_s, self._next_s = self._next_s, self._next_after_now()
@@ -369,10 +372,19 @@ class SnapshotScheduler:
         audit.log_event("snapshot.save")
         return path
 
-    async def _prune(self, inventory: BackupInventory) -> None:
+    async def _retry_pruning(self) -> None:
+        self._prune_at_s = self._clock.now_s() + MAX_BACKOFF_S
+        try:
+            inventory, _ = await self._list()
+        except SnapshotRefused as error:
+            self._health.retention_error = error.reason
+        else:
+            await self._prune(inventory, is_retry=True)
+
+    async def _prune(self, inventory: BackupInventory, *, is_retry: bool = False) -> None:
         """Delete the expired backups.
 
-        A failure is reported but not retried, because a retry would save another snapshot.
+        A failure is reported and retried later. It is not raised, because that would save another snapshot.
         """
         cluster_id, now_s = self._replica.cluster_id, self._now_s()
         members = {self._destination.member_name, *(member.name for member in self._replica.members())}
@@ -384,8 +396,9 @@ class SnapshotScheduler:
                 log.info("expired backup deleted", extra={"path": path})
                 tick()
 
-            retention.prune_automatic_backups(inventory, cluster_id, members, policy, now_s, deleted)
+            retention.prune_automatic_backups(inventory, cluster_id, members, policy, now_s, deleted, is_retry=is_retry)
 
+        has_begun = False
         try:
             timeline = inventory.timeline(cluster_id)
             last_index = confirmed_last_index(timeline)
@@ -393,9 +406,12 @@ class SnapshotScheduler:
             if is_ahead or inventory.is_forked(cluster_id) or contradicts_log(timeline, self._replica):
                 # The abandoned snapshots would count as newer than every new one.
                 raise await self._destination.write_fork_marker(cluster_id)
+            has_begun = True
             await run_in_backup_thread(prune)
-            self._health.retention_error = ""
+            self._health.retention_error, self._prune_at_s = "", None
         except SnapshotRefused as error:
+            # After a fork, no deletion was due. The next snapshot checks the history again.
+            self._prune_at_s = self._clock.now_s() + MAX_BACKOFF_S if has_begun else None
             self._health.retention_failures += 1
             self._health.retention_error = error.reason
             fields = {"folder": inventory.location, "reason": error.reason}

@@ -131,6 +131,23 @@ def test_a_failure_of_retention_is_reported_and_saves_no_more_snapshots(
     assert member.saved[0] in health.retention_error
 
 
+def test_a_failed_deletion_is_finished_before_the_next_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member, unlink = FakeBackupMember(), storage.unlink
+
+    def unlink_unless_denied(path: str) -> None:
+        if path.endswith(".changes") and member.now_s() < NOON_S + 500:
+            raise SnapshotRefused(reason=f"cannot delete {path}")
+        unlink(path)
+
+    save_earlier(tmp_path, "scheduled-n1", NOON_S - 10)
+    (tmp_path / "n1-7-1-2-3.changes").touch()
+    monkeypatch.setattr(storage, "unlink", unlink_unless_denied)
+    health = member.run_backups(SnapshotConfig("1 12 * * *", retention=1, directory=str(tmp_path)), 800)
+    assert (health.retention_failures, health.retention_error, names(tmp_path)) == (2, "", {*member.saved})
+
+
 @pytest.mark.parametrize("is_stopping", [False, True])
 def test_the_sidecar_of_a_stopping_predecessor_stays_whatever_the_clock_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stopping: bool
