@@ -15,7 +15,6 @@ from typing import Final
 import click
 
 from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
-from dqlite_py.cli.installer.layout import INSTALLING_VARIABLE
 from dqlite_py.cli.progress import progress_bar
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, call_on_new_connection, fetch_members
 from dqlite_py.cli.suggestions import SuggestingGroup
@@ -353,8 +352,7 @@ def _print_summary(snapshot: str, summary: KeyspaceSummary) -> None:
     """Print what was imported, and the next step."""
     compacted = f", compacted at {summary.compact_revision}" if summary.compact_revision else ""
     click.echo(f"{snapshot}: {_keys(summary)}{compacted}, {summary.leases} lease{'s' * (summary.leases != 1)}")
-    if INSTALLING_VARIABLE not in os.environ:
-        click.echo(f"start the first server with --cluster-init --restore {snapshot}", err=True)
+    click.echo(f"start the first server with --cluster-init --restore {snapshot}", err=True)
 
 
 # --- export ---------------------------------------------------------------------------------------

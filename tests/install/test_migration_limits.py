@@ -88,3 +88,10 @@ def test_raised_limits_outlast_an_interruption_and_a_repetition_and_are_inherite
         token = first.check_output("dqlite-py service token").strip()
         second.check_output(f"{INSTALL} --server https://10.0.0.1:2379 --token {token}")
         assert_rewrites_the_large_object(second)
+
+
+def test_a_restore_of_sqlite_fits_the_data_too(machine: SystemdMachine) -> None:
+    add_k3s(machine, objects=1, versions=24)
+    restore = f"--restore /{K3S_DATA}/db/state.db --quota-backend-bytes={16 * MIB}"
+    assert LARGE_KEY in machine.check_output(f"{INSTALL} --cluster-init {restore}")
+    assert_rewrites_the_large_object(machine)

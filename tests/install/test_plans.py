@@ -107,7 +107,7 @@ def test_the_directory_that_k3s_recreates_blocks_neither_a_repeated_migration_no
     migration.etcd.mkdir()
     (migration.etcd / "name").write_text("recreated")
     assert running_etcd_urls(migration) == ()
-    move(move_data(migration, settings, PROGRAM, K3S, has_data=False))
+    move(move_data(migration, settings, K3S, has_data=False))
     for _ in range(2):
         move(undo_steps(migration, settings, K3S))
         assert (migration.etcd / "name").read_text() == "original"
@@ -132,7 +132,7 @@ def test_a_service_with_auto_restore_keeps_its_key_and_revision_bump(settings: S
     words = {f"--restore-identity={key}", "--bump-revision=1000", "--mark-compacted=true"}
     flags = Flags((*FOUNDER, "--auto-restore", f"--snapshot-dir={tmp_path}", "--snapshot-schedule=@daily", *words))
     layout.flags_file.write_text(flags.as_text())
-    planned, _ = restore.use_copies(resolve(layout, flags), PROGRAM, ())  # a copy is deleted after the first start
+    planned, _ = restore.use_copies(resolve(layout, flags), ())  # a copy is deleted after the first start
     assert words <= {*planned.command_line}
     (layout.data / "identity.json").write_text("{}")
     assert words <= {*installed.installed_settings(layout).command_line}

@@ -19,7 +19,7 @@ from dqlite_py.cli.installer import k3s_health, restore
 from dqlite_py.cli.installer.data_import import import_data
 from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import K3S_UNIT, Datastore, K3s, unit_drop_in
-from dqlite_py.cli.installer.layout import Layout, Program, read_record
+from dqlite_py.cli.installer.layout import Layout, read_record
 from dqlite_py.cli.installer.membership import accepts_connections, former_cluster_file, other_peer_urls
 from dqlite_py.cli.installer.removal import remove_units
 from dqlite_py.cli.installer.settings import Settings
@@ -103,7 +103,7 @@ def _other_etcd_urls(migration: Migration) -> list[str]:
     return etcd_file.other_peer_urls(str(directory / _ETCD_DATABASE), own_name)
 
 
-def move_data(migration: Migration, settings: Settings, _: Program, k3s: K3s, *, has_data: bool) -> Iterator[Step]:
+def move_data(migration: Migration, settings: Settings, k3s: K3s, *, has_data: bool) -> Iterator[Step]:
     """Yield the steps that stop k3s and import its data. k3s's configuration must already be changed."""
     yield run("systemctl", "stop", K3S_UNIT)
     kind, source = "kine", migration.databases / "state.db"

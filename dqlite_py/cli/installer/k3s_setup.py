@@ -78,7 +78,7 @@ def before_member(facts: Facts, local: K3sFacts, settings: Settings) -> Iterator
         yield migration.save(layout)
         yield from _drop_ins(k3s, settings, facts.program, {})
         yield run("systemctl", "daemon-reload")
-        yield from k3s_migration.move_data(migration, settings, facts.program, k3s, has_data=has_data)
+        yield from k3s_migration.move_data(migration, settings, k3s, has_data=has_data)
     if local.must_install:
         yield from k3s_script.run_installer(facts)
 

@@ -53,7 +53,7 @@ class Plan:
 
 def plan(facts: Facts, choices: Choices) -> Plan:
     """Return the plan for facts that have passed the checks."""
-    settings, copy_steps = restore.use_copies(choices.settings, facts.program, facts.host.directories)
+    settings, copy_steps = restore.use_copies(choices.settings, facts.host.directories)
     choices = replace(choices, settings=settings)
     starts = facts.command is Command.INSTALL and choices.activation is Activation.START and facts.host.has_systemd
     # If no server responds, the service keeps trying, so that machines can be installed in any order.

@@ -13,9 +13,10 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from dqlite_py.cli.installer.layout import INSTALLING_VARIABLE, Layout, Program
+from dqlite_py.cli.installer.data_import import import_data
+from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.installer.settings import Settings
-from dqlite_py.cli.installer.steps import Step, delete, execute, make_durable
+from dqlite_py.cli.installer.steps import Step, delete, make_durable
 from dqlite_py.vfs.file_header import SQLITE_MAGIC
 
 
@@ -37,29 +38,20 @@ def local_sources(settings: Settings) -> dict[str, str]:
     return {name: path for name, path in given.items() if path and not path.lower().startswith("s3://")}
 
 
-def use_copies(settings: Settings, program: Program, directories: Collection[str]) -> tuple[Settings, list[Step]]:
+def use_copies(settings: Settings, directories: Collection[str]) -> tuple[Settings, list[Step]]:
     """Return the settings with the paths of the copies, and the steps that make them. This function is pure."""
     file, directory, key = copies(settings.layout)
     flags, steps = settings.flags, []
     for name, source in local_sources(settings).items():
         copy = key if name == "restore-identity" else directory if source in directories else file
         flags = flags.without(name).plus([f"--{name}={copy}"])
-        steps.append(Step(f"copy {source} to {copy}", partial(_copy, source, copy, settings.layout, program)))
+        steps.append(Step(f"copy {source} to {copy}", partial(_copy, source, copy, settings)))
     return replace(settings, flags=flags), steps
 
 
-def import_snapshot(layout: Layout, program: Program, *source: str) -> None:
-    """Run ``dqlite-py import`` with the arguments ``source``, and give the snapshot to the service."""
-    copy = snapshot_copy(layout)
-    delete(copy)
-    failure = f"cannot import {source[-1]}; see the error above"
-    execute([program.command, "import", *source, str(copy)], failure, os.environ | {INSTALLING_VARIABLE: "true"})
-    shutil.chown(copy, layout.name)
-
-
-def _copy(source: str, copy: Path, layout: Layout, program: Program) -> None:
-    if copy == snapshot_copy(layout) and (kind := foreign_format(source)):
-        import_snapshot(layout, program, kind, source)
+def _copy(source: str, copy: Path, settings: Settings) -> None:
+    if copy == snapshot_copy(settings.layout) and (kind := foreign_format(source)):
+        import_data(settings, kind, source, copy)
         return
     delete(copy)
     if os.path.isdir(source):
@@ -67,7 +59,7 @@ def _copy(source: str, copy: Path, layout: Layout, program: Program) -> None:
     else:
         shutil.copy(source, copy)
     for path in (copy, *copy.rglob("*")):
-        shutil.chown(path, layout.name)
+        shutil.chown(path, settings.layout.name)
     make_durable(copy)  # after a power cut, the server would skip incomplete files and restore an older state
 
 
