@@ -54,6 +54,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--resume", action="store_true", help="replace placeholders, if any")
     parser.add_argument("--can-resume", action="store_true", help="the service will use --resume")
     parser.add_argument("--owner", help="the user that runs the server")
+    parser.add_argument("--retire", action="append", default=[], help="a name that the certificates must not have")
     parser.add_argument("--witness", action="store_true", help="write the certificates of a witness")
     for name in ("data-dir", "name", "server", "initial-cluster", "initial-cluster-state"):
         parser.add_argument(f"--{name}", default="", help="the server's setting of the same name")
@@ -89,7 +90,7 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
     options = _parser().parse_args(arguments)
     machine = _machine(options)
     owner_uid = pwd.getpwnam(options.owner).pw_uid if options.owner else os.geteuid()
-    directory = CertificateDirectory(options.folder, owner_uid)
+    directory = CertificateDirectory(options.folder, owner_uid, options.retire)
     token = load_current_token(options.data_dir) if machine.has_data else None
     token = token or ClusterToken.parse(read_token(directory.path(TOKEN_FILE)))
     provisioner = CertificateProvisioner(directory, token, machine)

@@ -82,12 +82,13 @@ class CertificateDirectory:
     """Reads and writes one machine's certificates and keys. Writes are durable and raise OSError.
 
     A replaced file keeps its owner and mode. New files that the server reads are given to
-    ``owner_uid``, by default the owner of the peer key.
+    ``owner_uid``, by default the owner of the peer key. A certificate with one of ``retired_hosts`` is outdated.
     """
 
-    def __init__(self, folder: str, owner_uid: int | None = None) -> None:
+    def __init__(self, folder: str, owner_uid: int | None = None, retired_hosts: Sequence[str] = ()) -> None:
         self.root = folder
         self._owner_uid = owner_uid
+        self._retired_hosts = retired_hosts
 
     def path(self, name: str) -> str:
         """Return the path of a file in the directory."""
@@ -236,9 +237,11 @@ class CertificateDirectory:
         certificate, key = self.certificate(f"{name}.crt"), self._key(f"{name}.key")
         if certificate is None or key is None or key.public_key() != certificate.public_key():
             return False
+        wanted, present = {*subject_alt_names(profile.hosts)}, {*subject_alt_names(self.certificate_hosts(name))}
         return (
             is_signed_by(certificate, ca)
-            and {*subject_alt_names(profile.hosts)} <= {*subject_alt_names(self.certificate_hosts(name))}
+            and wanted <= present
+            and (present - wanted).isdisjoint(subject_alt_names(self._retired_hosts))
             and datetime.now(UTC) + RENEW_BEFORE_EXPIRY < certificate.not_valid_after_utc
         )
 

@@ -18,11 +18,13 @@ from dqlite_py.cli.installer.layout import Program
 from dqlite_py.errors import StartRefused
 from harness import REPOSITORY
 from harness.systemd.k3s import CONFIG
-from harness.systemd.machine import INSTALL, UNITS, SystemdMachine
+from harness.systemd.machine import INSTALL, UNITS, SystemdMachine, booted
+from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.sandbox_paths import LONE
 from tests.install.services import insert, refusal, rows
 from tests.install.situations import TOKEN, Situation, k3s_with, member, running_cluster
 from tests.install.sleeping_k3s import K3S_TOKEN, put
+from tests.kit.requirements import requires
 
 SECRET = derived_secret(TOKEN)
 BUCKET = "--cluster-init --snapshot-schedule=@daily --snapshot-dir=s3://backups/edge"
@@ -240,3 +242,43 @@ def test_a_destination_is_probed_as_the_service_and_its_warning_is_in_the_report
     words = "--snapshot-schedule @yearly --snapshot-dir s3://backups/edge -o json"
     done = machine.check_output(f"HOME=/root AWS_ENDPOINT_URL=http://127.0.0.1:9 dqlite-py service set {words}")
     assert [text for text in json.loads(done)["warnings"] if "--snapshot-dir" in text and "credentials" in text]
+
+
+@pytest.mark.process
+@pytest.mark.long
+def test_a_removed_name_leaves_the_certificate_of_the_running_server(machine: SystemdMachine) -> None:
+    def is_valid(name: str) -> bool:
+        files = "--cacert ca.crt --cert client.crt --key client.key"
+        curl = f"cd /etc/dqlite-py && curl -fs {files} --resolve {name}:2379:127.0.0.1 https://{name}:2379/version"
+        return machine.run(curl).returncode == 0
+
+    machine.install_successfully(f"{LONE} --tls-san a.test --tls-san b.test")
+    assert (is_valid("a.test"), is_valid("b.test")) == (True, True)
+    machine.check_output("dqlite-py service set --tls-san b.test")
+    assert (is_valid("a.test"), is_valid("b.test")) == (False, True)
+
+
+@pytest.mark.process
+@pytest.mark.long
+def test_the_service_runs_with_read_only_temporary_directories(machine: SystemdMachine) -> None:
+    machine.link_program()
+    machine.check_output("mount -t tmpfs -o ro none /tmp && mount -t tmpfs -o ro none /var/tmp")
+    machine.install_successfully(LONE)
+    insert(machine, 1)
+    assert rows(machine) == [1]
+
+
+@pytest.mark.process
+@pytest.mark.long
+def test_a_join_with_a_configuration_file_reports_a_missing_mount(tmp_path: Path) -> None:
+    requires(*SYSTEMD_MACHINES)
+    file = {"server": "https://10.0.0.1:2379", "snapshot-schedule": "@yearly", "snapshot-dir": "/mnt/share/edge"}
+    with booted(2, tmp_path) as (first, second):
+        first.check_output("mount --mkdir -t tmpfs share /mnt/share")
+        first.install_successfully(
+            f"--cluster-init --token {TOKEN} --snapshot-schedule @yearly --snapshot-dir /mnt/share/edge"
+        )
+        (second.path / "etc/edge.yaml").write_text(json.dumps(file | {"token-file": "/etc/dqlite-py/token"}))
+        second.link_program()
+        warnings = second.run(f"timeout -s INT 30 env {INSTALL} --config-file /etc/edge.yaml --token {TOKEN}").stderr
+        assert "/mnt/share is not mounted" in warnings

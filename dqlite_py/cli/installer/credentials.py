@@ -7,7 +7,7 @@ import os
 import pwd
 import re
 import shutil
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -116,8 +116,13 @@ def has_token_file(layout: Layout) -> bool:
     return layout.token_file.exists() and layout.token_file.stat().st_size > 0
 
 
-def credential_steps(settings: Settings, token: str, *, has_token: bool) -> Iterator[Step]:
-    """Yield the steps that write the token and the certificates. ``token`` is the given secret, if any."""
+def credential_steps(
+    settings: Settings, token: str, earlier_hosts: Sequence[str], *, has_token: bool
+) -> Iterator[Step]:
+    """Yield the steps that write the token and the certificates. ``token`` is the given secret, if any.
+
+    The certificates lose those of ``earlier_hosts`` that the settings no longer name.
+    """
     layout = settings.layout
     is_new = not token and not has_token
     if settings.uses_token_file and (token or is_new):
@@ -130,12 +135,13 @@ def credential_steps(settings: Settings, token: str, *, has_token: bool) -> Iter
             files=[layout.token_file],
         )
     if settings.signs_certificates:
-        sign = partial(_sign_certificates, settings, is_new_token=is_new)
+        retired = [host for host in earlier_hosts if host not in _hosts(settings)]
+        sign = partial(_sign_certificates, settings, retired, is_new_token=is_new)
         # A dry run must predict that only a new client certificate concerns k3s.
         for pairs in (("server", "peer"), ("client",)):
             what = "the client certificate" if "client" in pairs else f"certificates for {settings.address}"
             files = [layout.settings / f"{name}.crt" for name in pairs]
-            is_needed = partial(_needs_certificates, settings, pairs)
+            is_needed = partial(_needs_certificates, settings, retired, pairs)
             yield Step(f"sign {what} in {layout.settings}", sign, is_needed=is_needed, files=files)
 
 
@@ -149,13 +155,13 @@ def _hosts(settings: Settings) -> list[str]:
     return [settings.address, settings.host_name, "localhost", "127.0.0.1", *settings.saved.items("tls-san")]
 
 
-def _needs_certificates(settings: Settings, pairs: Collection[str]) -> bool:
+def _needs_certificates(settings: Settings, retired: Sequence[str], pairs: Collection[str]) -> bool:
     layout = settings.layout
     if not settings.has_data or (layout.settings / CERTIFICATES_PENDING_FILE).exists():
         return "server" in pairs  # that step writes all of them
     from dqlite_py.cluster import certificates  # it needs installed packages
 
-    directory = certificates.CertificateDirectory(str(layout.settings))
+    directory = certificates.CertificateDirectory(str(layout.settings), retired_hosts=retired)
     shares_ca_key = "server" in pairs and directory.is_managed and not settings.is_witness
     owners = {os.stat(directory.path(name)).st_uid for name in CA_KEY_FILES if directory.has_file(name)}
     if shares_ca_key and not (directory.ca_key(directory.current_issuer()) and owners == {layout.state.stat().st_uid}):
@@ -168,7 +174,7 @@ def _write_token(layout: Layout, token: str) -> None:
     write_file(layout.token_file, f"{token or ClusterToken.generate(os.urandom).text}\n", 0o600, layout.name)
 
 
-def _sign_certificates(settings: Settings, *, is_new_token: bool) -> None:
+def _sign_certificates(settings: Settings, retired: Sequence[str], *, is_new_token: bool) -> None:
     """Create the cluster's CA or fetch it from another server, and write this machine's certificates."""
     from dqlite_py.cli import provision  # it needs installed packages
 
@@ -178,6 +184,7 @@ def _sign_certificates(settings: Settings, *, is_new_token: bool) -> None:
     words = [f"--owner={layout.name}", f"--name={flags.value('name') or host_name}"]
     words.append(f"--peer-url={'' if is_new_token else peer_url}")  # no cluster can know a new token
     words += [f"--{name}={flags.value(name)}" for name in ("server", "initial-cluster", "initial-cluster-state")]
+    words += [f"--retire={host}" for host in retired]
     words += ["--witness"] * settings.is_witness + ["--can-resume"] * has_systemd()
     if failure := provision.main(
         [*words, f"--data-dir={settings.data_directory}", str(layout.settings), *_hosts(settings)]

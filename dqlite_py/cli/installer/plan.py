@@ -101,7 +101,9 @@ def _prerequisites(facts: Facts, settings: Settings) -> Iterator[Step]:
     yield from credentials.user_steps(layout, program)
     if service.has_data and service.token and (token or not service.has_token_file):
         token = service.first_token if token == service.first_token != "" else service.token
-    yield from credentials.credential_steps(settings, token, has_token=service.has_token_file)
+    yield from credentials.credential_steps(
+        settings, token, service.saved.items("tls-san"), has_token=service.has_token_file
+    )
 
 
 def _preparation(facts: Facts, choices: Choices, copy_steps: list[Step]) -> Iterator[Step]:

@@ -162,7 +162,7 @@ LimitNOFILE=65536
 
 User={layout.name}
 {sandbox}
-{_RESTRICTIONS}
+{_restrictions()}
 
 [Install]
 WantedBy=multi-user.target
@@ -192,7 +192,7 @@ MemoryLow=32M
 User={layout.name}
 {sandbox}
 CapabilityBoundingSet=
-{_RESTRICTIONS}
+{_restrictions()}
 """
 
 
@@ -235,6 +235,12 @@ def _file_sandbox(paths: ServerPaths, program: Program, user: str) -> list[str]:
         own = [path for path in map(resolved, paths.outputs) if top in path.parents and _is_new_or_owned(path, user)]
         lines += _directives(directive, (path.relative_to(top) for path in own))
     return lines
+
+
+def _restrictions() -> str:
+    """Debian 12's systemd prepares a private /dev in /tmp, and cannot start the unit if that is read-only."""
+    is_read_only = os.path.isdir(top := _TEMPORARY[0]) and not os.access(top, os.W_OK)
+    return _RESTRICTIONS.replace("PrivateDevices=yes\n", "") if is_read_only else _RESTRICTIONS
 
 
 def _is_new_or_owned(path: Path, user: str) -> bool:
