@@ -15,7 +15,7 @@ from tests.run.levels import TOOL_TESTS
 ALWAYS: Final = ("tests/test_imports.py", "tests/server/test_start_and_stop.py")
 """The smoke tests of every check: each module imports, and a server starts."""
 
-INSTALLATION: Final = "install operators cli/test_*service*.py cli/test_help.py cli/test_manual.py"
+INSTALLATION: Final = "install operators sites cli/test_*service*.py cli/test_help.py cli/test_manual.py"
 
 TESTS_BY_PACKAGE: Final[Mapping[str, str]] = {
     "__init__.py": "test_public_package.py",

@@ -17,7 +17,7 @@ DIRECTORIES_BY_GROUP: Final = {
     "tests/recovery": "accidents backup cluster operators transfer upgrade",
     "tests/sql": "sql user_sql sqltext session client",
     "tests/clients": "conformance differential django interop libraries libsql_clients migrations redirection",
-    "tests/install": "install",
+    "tests/install": "install sites",
     "tests/tools": "bench harness jepsen mutants run surface",
 }
 """Each group is one check, and is large enough to keep several processes busy."""

@@ -26,7 +26,7 @@ FIXED_SET: Final = """
     interop/test_third_party.py jepsen/test_jepsen_mutants.py journal/test_damage.py kubernetes
     kv/test_maintenance_on_servers.py libraries/test_sqlite_utils.py metrics operators raft
     replica/test_random_faults.py run server/test_flags_on_servers.py session/interleaving/test_adapter_programs.py
-    simulation/test_simulation.py sql/test_sql_call_sequences.py status system transfer/test_moving_from_k3s.py
+    simulation/test_simulation.py sql/test_sql_call_sequences.py sites status system transfer/test_moving_from_k3s.py
     upgrade/test_upgrade.py upgrade/test_upgrade_files.py watch/test_sessions_over_failover.py
 """
 """Directories and files of tests/ that stand for each subject which has slow files."""

@@ -34,6 +34,7 @@ NIGHTLY_ONLY: Final = (
     # Most of these boot several machines.
     "tests/install/",
     "tests/machines/",
+    "tests/sites/test_sites.py",
 )
 """Prefixes of the ids of the long tests that the release check leaves to ``make nightly``."""
 

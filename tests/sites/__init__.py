@@ -1,0 +1,1 @@
+"""Generated installations, which are checked by their effects."""

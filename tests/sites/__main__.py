@@ -1,0 +1,65 @@
+"""Installs generated sites and checks their effects: ``python -m tests.sites --seed 400 --minutes 30``."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+
+from harness.systemd.k3s import k3s_program
+from tests.sites.pairs import pairs_of
+from tests.sites.plans import SPACE, Plan, plan_of
+from tests.sites.requirements import SITES
+from tests.sites.runner import CONCURRENT_SITES, run_sites
+from tests.sites.site import open_lab
+from tests.sites.story import STEPS
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.sites", description=__doc__)
+    parser.add_argument("--seed", type=int, default=0, help="the first seed; a multiple of 40 covers the pairs soonest")
+    parser.add_argument("--minutes", type=float, default=10.0, help="begin no site after this time")
+    parser.add_argument("--only", type=int, nargs="+", metavar="SEED", help="run these sites and no others")
+    parser.add_argument("--steps", nargs="+", choices=STEPS, default=STEPS, help="the steps to perform")
+    parser.add_argument("--commit", default="", help="test this commit, such as 0e208db1, instead of the checkout")
+    parser.add_argument("--real-k3s", action="store_true", help="use real k3s, and skip sites with old data or no k3s")
+    parser.add_argument("--concurrency", type=int, default=CONCURRENT_SITES, help="the number of sites at a time")
+    return parser.parse_args()
+
+
+def chosen_plans(options: argparse.Namespace) -> Iterator[Plan]:
+    end_s = time.monotonic() + 60 * options.minutes
+    for plan in map(plan_of, options.only or count(options.seed)):
+        if not options.only and time.monotonic() > end_s:
+            return
+        if not options.real_k3s or (plan.first["k3s"], plan.first["old-data"]) == ("yes", "no"):
+            yield plan
+
+
+def main() -> int:
+    options = parse_options()
+    if missing := [f"{one.name}: {reason}" for one in SITES if (reason := one.why_missing())]:
+        sys.exit(f"this machine lacks {'; '.join(missing)}")
+    folder, outcomes = Path(tempfile.mkdtemp(prefix="sites-")), []
+    print(f"Each site's transcript and disks are in {folder} until it has passed.", flush=True)
+    with open_lab(folder, options.commit, k3s_program(build=True) if options.real_k3s else None) as lab:
+        for outcome in run_sites(lab, chosen_plans(options), options.steps, options.concurrency):
+            print(outcome, flush=True)
+            outcomes.append(outcome)
+    failed = sorted(one.plan.seed for one in outcomes if one.problems)
+    covered = {pair for one in outcomes if not one.problems for pair in pairs_of(one.plan.first)}
+    print(f"{len(outcomes) - len(failed)} of {len(outcomes)} sites passed.", end=" ")
+    print(f"They cover {len(covered)} of {len(SPACE.pairs())} pairs.")
+    if failed:
+        print(f"Repeat the others with --only {' '.join(map(str, failed))}")
+    shutil.rmtree(folder / "s3" if failed else folder)
+    return 1 if failed or not outcomes else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

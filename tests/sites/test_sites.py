@@ -1,0 +1,81 @@
+"""Whole sites on machines with systemd, and proof that their checks find the defects of release 0.6.0."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+import pytest
+
+from harness import released
+from harness.systemd.k3s import k3s_program
+from tests.sites.plans import SITES_PER_BLOCK, Plan, plain_plan, plan_of
+from tests.sites.requirements import SITES
+from tests.sites.runner import CONCURRENT_SITES, run_sites
+from tests.sites.site import Lab, open_lab
+from tests.sites.story import STEPS
+
+pytestmark = [pytest.mark.process, pytest.mark.requires(*SITES)]
+
+WEAK_LINK = "destination=bucket encryption=yes retention=1 uplink=slow proxy=yes tmp=full"
+# The options with which a site of 0.6.0 fails, and what the checks then report.
+DEFECTS_OF_0_6 = {
+    "uplink=slow destination=bucket": r"no snapshot has reached s3://",
+    "proxy=yes destination=bucket": r"no snapshot has reached s3://",
+    "mistake=typo-at-first": r"k3s has not kept running",
+    "k3s=yes destination=directory encryption=yes retention=1": r"the expired scheduled-\S+ was not deleted",
+}
+
+
+def options(text: str) -> dict[str, str]:
+    return dict(word.split("=") for word in text.split())
+
+
+def assert_sites_work(lab: Lab, plans: Iterable[Plan], steps: Collection[str] = STEPS) -> None:
+    outcomes = list(run_sites(lab, plans, steps))
+    print(*outcomes, sep="\n")
+    assert outcomes
+    assert not [one.plan.seed for one in outcomes if one.problems], f"see the transcripts in {lab.folder}"
+
+
+def test_new_migrated_and_upgraded_sites_work(tmp_path: Path) -> None:
+    sites = (
+        WEAK_LINK,
+        "method=ansible destination=share encryption=yes retention=1 k3s-setting=own mistake=typo-at-first",
+        "installed-by=0.6.0 old-data=small archive=changes limits=given monitoring=given tls-san=yes",
+    )
+    with open_lab(tmp_path) as lab:
+        assert_sites_work(lab, [plain_plan(number, options(one)) for number, one in enumerate(sites)], ["install"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start", range(0, SITES_PER_BLOCK, CONCURRENT_SITES))
+@pytest.mark.parametrize("seed", [0])
+def test_sites_with_every_pair_of_options_and_conditions_work(seed: int, start: int, tmp_path: Path) -> None:
+    numbers = range(SITES_PER_BLOCK)[start : start + CONCURRENT_SITES]
+    with open_lab(tmp_path) as lab:
+        assert_sites_work(lab, (plan_of(seed * SITES_PER_BLOCK + number) for number in numbers))
+
+
+@pytest.mark.long
+def test_sites_with_real_k3s_work(tmp_path: Path, may_build: bool) -> None:
+    upgraded = "method=ansible installed-by=0.6.0 k3s-setting=own mistake=typo-later"
+    plans = [
+        plain_plan(0, options(f"{WEAK_LINK} fault=k3s-crashes"), options("k3s-setting=shared")),
+        plain_plan(1, options(upgraded), options("k3s-setting=no destination=share")),
+    ]
+    with open_lab(tmp_path, k3s=k3s_program(build=may_build)) as lab:
+        assert_sites_work(lab, plans)
+
+
+@pytest.mark.long
+def test_the_checks_find_the_defects_of_release_0_6(tmp_path: Path) -> None:
+    plans = [plain_plan(number, options(one)) for number, one in enumerate(DEFECTS_OF_0_6)]
+    control = plain_plan(len(plans), options("destination=bucket retention=1"))
+    with open_lab(tmp_path, released.SIXTH) as lab:
+        outcomes = sorted(run_sites(lab, [*plans, control], ["install"]), key=lambda one: one.plan.seed)
+    print(*outcomes, sep="\n")
+    assert outcomes.pop().problems == ()
+    for outcome, pattern in zip(outcomes, DEFECTS_OF_0_6.values(), strict=True):
+        assert re.search(pattern, "\n".join(outcome.problems)), outcome
