@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
+from dataclasses import replace
 from functools import partial
 
-from tests.compatibility.exceptions import exception_for
+from tests.compatibility.costs import MEASURES
+from tests.compatibility.exceptions import cost_exception_for, exception_for
+from tests.compatibility.logins import generate_transaction
 from tests.compatibility.manuals import record_blocks
-from tests.compatibility.shell_inputs import Script, generate_csv, generate_script
+from tests.compatibility.reports import generate_migrations, generate_reports
+from tests.compatibility.shell_inputs import generate_codes, generate_csv, generate_script
 from tests.compatibility.sql_programs import generate_blocks
-from tests.compatibility.transcripts import divergences
+from tests.compatibility.transcripts import divergences, excess_costs
 from tests.compatibility.versions import CANDIDATE
 from tests.session.interleaving.adapter_grammar import ADAPTERS
 from tests.session.interleaving.comparison import INTERFACES, program_of
@@ -17,8 +21,12 @@ from tests.session.interleaving.comparison import INTERFACES, program_of
 # For each kind of input, the recorder's method and the generator.
 KINDS = {
     "csv": ("script", generate_csv),
+    "codes": ("script", generate_codes),
     "script": ("script", generate_script),
     "blocks": ("adapter", generate_blocks),
+    "reports": ("adapter", generate_reports),
+    "migrations": ("adapter", generate_migrations),
+    "logins": ("transaction", generate_transaction),
     **{name: ("adapter", partial(program_of, interface=name)) for name in ADAPTERS},
     **{name: ("interleaved", partial(program_of, interface=name)) for name in INTERFACES},
 }
@@ -26,24 +34,37 @@ KINDS = {
 
 def kinds_of(seed):
     """Return the kinds of a seed's inputs. The long programs take turns."""
-    return "csv", "script", "blocks", ADAPTERS[seed % len(ADAPTERS)], INTERFACES[seed % len(INTERFACES)]
+    long_kinds = ADAPTERS[seed % len(ADAPTERS)], INTERFACES[seed % len(INTERFACES)], *["logins"] * (seed % 4 == 0)
+    return "csv", "codes", "script", "blocks", "reports", "migrations", *long_kinds
+
+
+def _record_at_lowest_cost(record):
+    """Run an input, and measure it again if it is expensive: on a busy machine, a fast path can add an attempt."""
+    transcripts = record()
+    new = transcripts[CANDIDATE]
+    if any(old == new and excess_costs(list(zip(old, new, strict=True))) for old in transcripts.values()):
+        again = record()[CANDIDATE]
+        if again == new:
+            new = [replace(one, cost=one.cost & other.cost) for one, other in zip(new, again, strict=True)]
+    return {**transcripts, CANDIDATE: new}
 
 
 class Campaign:
     def __init__(self):
         self.breaks = []  # the names of the inputs; the details are printed at once
         self.inputs, self.successes, self.exceptions = Counter(), Counter(), Counter()
+        self.costs = defaultdict(Counter)  # by version, of the inputs whose costs were compared with all releases
 
     def run_seed(self, record, seed, kinds):
         for kind in kinds:
             method, generate = KINDS[kind]
             given = generate(seed)
             try:
-                transcripts = record(method, given)
+                transcripts = _record_at_lowest_cost(partial(record, method, given))
             except RuntimeError as error:
                 error.add_note(f"The input was {seed}:{kind}.")
                 raise
-            self.compare(kind, seed, transcripts, given if isinstance(given, Script) else given.connections)
+            self.compare(kind, seed, transcripts, getattr(given, "connections", given))
 
     def run_flags(self, record, manuals):
         flags = {}
@@ -80,13 +101,37 @@ class Campaign:
                 for earlier in () if one.has("independent") else old[: one.position]:
                     print(earlier.action, f"-> error {earlier.error}" * bool(earlier.error))
                 print(f"{one.old.action}\n  {release}: {one.old}\n  {CANDIDATE}: {one.new}", flush=True)
+            if not found:  # otherwise the versions have done different work
+                self._compare_costs(f"{name}:{kind}", release, list(zip(old, new, strict=False)), description)
+        if any(one.cost for one in new) and all(transcript == new for transcript in transcripts.values()):
+            for version, transcript in transcripts.items():
+                self.costs[version] += sum((one.cost for one in transcript), Counter())
+
+    def _compare_costs(self, name, release, pairs, description):
+        if not excess_costs(pairs):
+            return
+        exceptions = [cost_exception_for(release, new) for _, new in pairs]
+        others = [pair for pair, exception in zip(pairs, exceptions, strict=True) if not exception]
+        if not (excess := excess_costs(others)):
+            self.exceptions.update({*exceptions} - {None})
+            return
+        self.breaks.append(name)
+        print(f"\nBREAK {name} against {release}\n{description}")
+        for old, new in pairs:
+            costs = (f"{old.cost[measure]} -> {new.cost[measure]} {measure}" for measure in excess)
+            print(f"{new.action:.200}: {', '.join(costs)}")
+        for measure, (old_count, new_count) in excess.items():
+            print(f"  {release}: {old_count} {measure}\n  {CANDIDATE}: {new_count} {measure}", flush=True)
 
     def gaps(self):
-        """Return the kinds of input that prove nothing, because no action has succeeded on both sides."""
-        return [kind for kind in self.inputs if not self.successes[kind]]
+        """Return the kinds of input of which no action has succeeded on both sides, and the counters at zero."""
+        uncounted = [f"{one} of {name}" for name, cost in self.costs.items() for one in MEASURES if not cost[one]]
+        return [kind for kind in self.inputs if not self.successes[kind]] + uncounted
 
     def summary(self):
         lines = [f"{kind}: {count} inputs, {self.successes[kind]} equal results" for kind, count in self.inputs.items()]
+        for version, cost in self.costs.items():
+            lines.append(f"cost on {version}: {', '.join(f'{cost[measure]} {measure}' for measure in MEASURES)}")
         lines += [f"exception, {count} times: {subject}" for subject, count in self.exceptions.items()]
         lines += [f"nothing was compared: {kind}" for kind in self.gaps()]
         return "\n".join([*lines, f"breaks: {' '.join(dict.fromkeys(self.breaks)) or 'none'}"])

@@ -22,12 +22,20 @@ RULES = {
     "A CSV column whose name ends with `version` has a cell such as `3.10`": lambda one: one.has(
         "shortened version", "TEXT"
     ),
-    "A CSV column has quantities such as `10` and `10.00`": lambda one: one.has("no versions", "two spellings", "REAL"),
+    "A CSV column has quantities such as `10` and `10.00`": lambda one: one.has("quantities", "two spellings", "REAL"),
+    "A CSV column has codes such as `4.1` and `4.10`": lambda one: (
+        one.has("codes", "two spellings") and (one.has("TEXT") or one.has("REAL", "notice"))
+    ),
     "A script leaves a transaction open that has only read": lambda one: _now_exits_0(one) and one.has("open read"),
     "A script ends with `.quit` inside a transaction": lambda one: _now_exits_0(one) and one.has("open write", "quits"),
     "The first line of `snapshot restore` without `--revision` or `--until`": lambda one: (
         one.has("same after the first line") and ": Source: revision " in one.old.action
     ),
+}
+# The rows that allow an action to cost more, by the fact that the action must have.
+COST_RULES = {
+    "A Django block queries a table that has changed since its first query": "changed table",
+    "A Django block writes after a table that it has read has changed": "repeats reads",
 }
 
 
@@ -45,4 +53,10 @@ def listed():
 def exception_for(divergence):
     """Return the situation on the page that allows a divergence, or None."""
     allowed = (name for name, rule in RULES.items() if divergence.release in listed()[name] and rule(divergence))
+    return next(allowed, None)
+
+
+def cost_exception_for(release, observation):
+    """Return the situation on the page that allows an action to cost more than on a release, or None."""
+    allowed = (name for name, fact in COST_RULES.items() if release in listed()[name] and fact in observation.facts)
     return next(allowed, None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 
 SCHEMA = """
@@ -28,6 +28,12 @@ CELLS_BY_COLUMN = {
     "day": ("2024-02-29", "29.02.2024", "2/29/24", "12:30"),
 }
 VERSION_COLUMNS = ("version", "python")
+CELLS_BY_CODE_COLUMN = {
+    "diagnosis": ("250.1", "250.10", "250.01", "401.9"),
+    "section": ("4.1", "4.10", "4.2", "4.20", "4"),
+    "tax_code": ("7.1", "7.10", "19.5"),
+    "account": ("1000.1", "1000.10", "1000.00", "2000"),
+}
 DECLARED_TYPES = ("TEXT", "REAL", "INTEGER", "NUMERIC", "DECIMAL(10,2)", "")
 # The layout of tables is not a public interface.
 MODES = ("-m csv", "-m json", "-csv", "-csv -header", "-json", "-list", "-list -header", "-line")
@@ -51,6 +57,7 @@ class Script:
     stdin: str = ""
     facts: frozenset[str] = frozenset()
     column_facts: tuple[frozenset[str], ...] = ()  # for each column of the table "sheet"
+    cells_by_column: dict[str, list[str]] = field(default_factory=dict)  # of the CSV file
 
     def __str__(self):
         files = (f"{name}: {content!r}" for name, content in self.files.items())
@@ -61,6 +68,18 @@ def generate_csv(seed):
     random = Random(f"{seed} csv")
     names, length = random.sample(list(CELLS_BY_COLUMN), random.randint(1, 5)), random.randint(1, 8)
     columns = [random.choices(CELLS_BY_COLUMN[name], k=length) for name in names]
+    return _import_script(random, names, columns)
+
+
+def generate_codes(seed):
+    """Return the import of codes that look like numbers, beside prices."""
+    random = Random(f"{seed} codes")
+    cells = {**dict(random.sample(list(CELLS_BY_CODE_COLUMN.items()), 2)), "price": CELLS_BY_COLUMN["price"]}
+    length = random.randint(3, 8)
+    return _import_script(random, list(cells), [random.choices(one, k=length) for one in cells.values()])
+
+
+def _import_script(random, names, columns):
     has_table = random.random() < 0.3
     text = io.StringIO()
     csv.writer(
@@ -76,11 +95,13 @@ def generate_csv(seed):
         {"sheet.csv": content},
         ("-c", ".import sheet.csv sheet"),
         column_facts=tuple(map(_column_facts, names, columns)),
+        cells_by_column=dict(zip(names, columns, strict=True)),
     )
 
 
 def _column_facts(name, cells):
-    facts, spellings = {"versions" if name in VERSION_COLUMNS else "no versions"}, {*cells} - {""}
+    meaning = "versions" if name in VERSION_COLUMNS else "codes" if name in CELLS_BY_CODE_COLUMN else "quantities"
+    facts, spellings = {meaning}, {*cells} - {""}
     try:
         facts.update(["two spellings"] * (len({*map(float, spellings)}) < len(spellings)))
         if name.endswith("version") and any("." in one and str(float(one)) != one for one in spellings):
@@ -88,6 +109,12 @@ def _column_facts(name, cells):
     except ValueError:
         facts.add("text")
     return frozenset(facts)
+
+
+def names_altered_cell(notices, name, cells, values):
+    """Return whether one notice names both a column and its first cell that was not stored as it was written."""
+    altered = next((cell for cell, value in zip(cells, values, strict=False) if cell and cell != str(value)), None)
+    return altered is not None and any(name in line and altered in line for line in notices.splitlines())
 
 
 def _write(random):

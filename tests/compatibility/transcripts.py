@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
+
+COST_LIMIT = 1.5  # an input must need less than this multiple of a release's cost
 
 
 @dataclass(frozen=True)
@@ -11,7 +14,8 @@ class Observation:
     """The outcome of one action. Only ``action``, ``error`` and ``result`` are compared.
 
     ``error`` is an exit code or an error code, and 0 after a success. ``facts`` names circumstances that the
-    generator or another connection has established, by which an exception is recognized.
+    generator or another connection has established, by which an exception is recognized. ``cost`` has the
+    statements and round trips of the action, and is compared for whole transcripts.
     """
 
     action: str
@@ -19,6 +23,7 @@ class Observation:
     result: Any = None
     message: str = field(default="", compare=False)
     facts: frozenset[str] = field(default=frozenset(), compare=False)
+    cost: Counter[str] = field(default_factory=Counter, compare=False)
 
     def __str__(self):
         parts = (self.error and f"error {self.error}", self.result, self.message.strip(), sorted(self.facts))
@@ -55,3 +60,9 @@ def divergences(release, old, new):
             yield Divergence(release, position, expected, found)
             if "independent" not in expected.facts & found.facts:
                 return
+
+
+def excess_costs(pairs):
+    """Return the old and the new total of each measure that has reached the limit, for pairs of observations."""
+    old, new = (sum((pair[side].cost for pair in pairs), Counter()) for side in (0, 1))
+    return {measure: (old[measure], count) for measure, count in new.items() if count >= COST_LIMIT * old[measure]}

@@ -58,12 +58,15 @@ class Worker:
 
 
 class Product:
-    """Two server processes and an embedded member, which form one cluster."""
+    """Two server processes and an embedded member, which form one cluster.
 
-    def __init__(self, stack, directory):
-        self._stack, self.directory = stack, directory
+    ``server`` starts the servers, and ``shell_worker`` is the command of the process that runs the shell.
+    """
+
+    def __init__(self, stack, directory, server=None, shell_worker=WORKER):
+        self._stack, self.directory, self._shell_worker = stack, directory, shell_worker
         options = Options(extra=tuple(f"--{name}={value}" for name, value in FLAGS.items()))
-        cluster = stack.enter_context(Cluster(Dqlite(), 2, options=options, directory=directory)).start()
+        cluster = stack.enter_context(Cluster(server, 2, options=options, directory=directory)).start()
         own_url = free_url()
         self.node = dqlite_py.Node(
             directory / "embedded",
@@ -121,7 +124,7 @@ class Product:
 
     @cached_property
     def _shell(self):
-        return self._stack.enter_context(closing(Worker(WORKER)))
+        return self._stack.enter_context(closing(Worker(self._shell_worker)))
 
     def run_shell(self, member, database, text):
         """Run ``dqlite-py sql`` on an input. Return its exit code, its output and its errors."""
