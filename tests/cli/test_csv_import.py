@@ -157,3 +157,41 @@ def test_the_columns_of_a_wide_file_share_the_memory_for_comparing_numbers(tmp_p
     finally:
         tracemalloc.stop()
     assert peak_bytes < 3 << 20
+
+
+def inspect_cells(directory, name, cells, columns=()):
+    path = directory / "sheet.csv"
+    path.write_text(f"a;{name}\n" + "".join(f"x;{cell}\n" for cell in cells))
+    return inspect_csv(str(path), dict(columns))
+
+
+@pytest.mark.parametrize(
+    ("name", "cells", "kind", "parts"),
+    [
+        ("code", ["250.1", "250.01", "250.10"], "REAL", ["'250.10' in line 4 as 250.1", "'250.1' and '250.10'"]),
+        ("tax_code", ["7.20", "7.1", "7.10"], "REAL", ["'7.20' in line 2 as 7.2", "'7.1' and '7.10'"]),
+        ("python", ["3.9", "3.10"], "REAL", ["'3.10' in line 3 as 3.1"]),
+        ("section", ["4", "4.0"], "REAL", ["'4' in line 2 as 4.0", "'4' and '4.0'"]),
+        ("Betrag", ["1,5", "1,50"], "REAL", ["'1,5' in line 2 as 1.5", "'1,5' and '1,50'"]),
+        ("count", ["0", "-0"], "INTEGER", ["'-0' in line 3 as 0", "'0' and '-0'"]),
+        ("serial", ["9007199254740992", "9007199254740993", " 3"], "INTEGER", ["' 3' in line 4 as 3"]),
+        ("price", ["9.5", "", "0.25", "9.5", "1e-05"], "REAL", []),
+        ("count", ["1", "", "-7"], "INTEGER", []),
+        ("section", ["4.1", "4.10"], "TEXT", []),
+        ("gdp_revision", ["0.0", "-0.0"], "TEXT", []),
+        ("note", ["1.50", "nan", "9" * 400, "²"], "TEXT", []),
+    ],
+)
+def test_the_types_are_frozen_and_the_first_altered_cell_is_named(tmp_path, name, cells, kind, parts):
+    sheet = inspect_cells(tmp_path, name, cells)
+    assert (sheet.column_types[1], len(sheet.warnings)) == (kind, bool(parts))
+    for warning in sheet.warnings:
+        assert all(part in warning for part in [repr(name), *parts])
+        assert ("equal" in warning) == (len(parts) == 2)
+    assert not inspect_cells(tmp_path, name, cells, {"a": "TEXT", name: "TEXT"}).warnings
+
+
+def test_a_warning_admits_that_not_all_cells_were_compared(tmp_path, monkeypatch):
+    monkeypatch.setattr(csv_numbers, "MAX_REMEMBERED_NUMBERS", 2)
+    (warning,) = inspect_cells(tmp_path, "price", ["1.5", "2.5", "2.50"]).warnings
+    assert "may have" in warning

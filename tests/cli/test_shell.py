@@ -427,6 +427,17 @@ def test_a_database_given_as_a_text_file_is_refused(service: FakeSql, database: 
     assert sql(service, database, "-c", ".tables").stdout == "drink\n"
 
 
+def test_an_import_reports_codes_that_became_equal(service: FakeSql, database: str, tmp_path: Path) -> None:
+    path = tmp_path / "codes.csv"
+    path.write_text("code\n250.1\n250.10\n250.01\n")
+    printed = sql(service, database, "-c", f".import {path} sheet")
+    assert (printed.returncode, printed.stdout) == (0, "")
+    assert all(part in printed.stderr for part in ("'code'", "'250.10' in line 3", "'250.1' and '250.10'", "TEXT"))
+    remedy = ("DROP TABLE sheet", "CREATE TABLE sheet (code TEXT)", f".import {path} sheet", "SELECT * FROM sheet")
+    printed = sql(service, database, "-m", "csv", *(f"--command={command}" for command in remedy))
+    assert (printed.stdout, printed.stderr) == (path.read_text(), "3 lines imported\n")
+
+
 def test_lines_that_lack_cells_are_counted(service: FakeSql, database: str, tmp_path: Path) -> None:
     path = tmp_path / "short.csv"
     path.write_text("id,name,price\n5,ale,2\n6,gin\n")

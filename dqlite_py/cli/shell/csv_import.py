@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import click
 
+from dqlite_py.cli.shell.csv_alterations import ColumnAlterations
 from dqlite_py.cli.shell.csv_numbers import (
     ColumnNumbers,
     Form,
@@ -67,6 +68,7 @@ class CsvFile:
     has_heading: bool
     column_types: list[str] = field(default_factory=list)  # the table's, or else inferred
     notes: list[str] = field(default_factory=list)  # about particular lines
+    warnings: list[str] = field(default_factory=list)  # about cells that a new table does not store as written
 
     def rows(self, on_progress: Callable[[int], Any] = lambda _: None) -> Iterator[tuple[int, list[str]]]:
         """Yield the line number and the cells of each data row, skipping the header row.
@@ -112,7 +114,9 @@ def inspect_csv(path: str, columns: Mapping[str, str]) -> CsvFile:
     try:
         sheet = _detect_format(path, list(columns))
         declared = {name.lower(): kind for name, kind in columns.items()}
-        for name, numbers in zip(sheet.column_names, _scan_columns(sheet), strict=True):
+        width = len(sheet.column_names)
+        alterations = [] if columns else [ColumnAlterations(sheet.separator, width) for _ in range(width)]
+        for name, numbers in zip(sheet.column_names, _scan_columns(sheet, alterations), strict=True):
             if columns:
                 sheet.notes += _check_numbers(numbers, name, declared[name.lower()])
             elif numbers.ambiguous and Form.TEXT not in numbers.examples:
@@ -123,6 +127,9 @@ def inspect_csv(path: str, columns: Mapping[str, str]) -> CsvFile:
             sheet.column_types.append(declared[name.lower()] if columns else numbers.sql_type(sheet.separator))
     except InvalidInput as error:
         raise click.ClickException(f"{path}: {error}") from None
+    for name, kind, column in zip(sheet.column_names, sheet.column_types, alterations, strict=False):
+        if warning := column.describe(name, kind):
+            sheet.warnings.append(warning)
     return sheet
 
 
@@ -213,7 +220,7 @@ def _is_heading(path: str, first: Sequence[str], columns: Sequence[str]) -> bool
     return False
 
 
-def _scan_columns(sheet: CsvFile) -> list[ColumnNumbers]:
+def _scan_columns(sheet: CsvFile, alterations: Sequence[ColumnAlterations]) -> list[ColumnNumbers]:
     """Classify the cells of each column, and note unusual rows. Raises InvalidInput if a row is too long."""
     width = len(sheet.column_names)
     columns = [ColumnNumbers(name, width) for name in sheet.column_names]
@@ -230,6 +237,8 @@ def _scan_columns(sheet: CsvFile) -> list[ColumnNumbers]:
             first_spanning_line = first_spanning_line or number
         for column, cell in zip(columns, cells, strict=False):
             column.add(number, cell)
+        for altered, cell in zip(alterations, cells, strict=False):
+            altered.add(number, cell)
     if first_spanning_line:
         sheet.notes.append(f"a quoted cell in line {first_spanning_line} contains separators and line breaks")
     if short_rows:

@@ -4,6 +4,7 @@
 only if the rest of the file, or the type of an existing column, shows that its mark is a decimal mark.
 
 1.3 and 1.30 are one price, but two versions. The name of their column decides, or else its other cells.
+These rules and their lists of words are frozen; see docs/decisions/0020.
 """
 
 from __future__ import annotations
@@ -73,6 +74,11 @@ def form_of(cell: str) -> Form:
     return form
 
 
+def max_remembered_numbers(column_count: int) -> int:
+    """Return how many distinct numbers of one column its later cells are compared with."""
+    return MAX_REMEMBERED_NUMBERS // column_count
+
+
 def _names_versions(column_name: str) -> bool | None:
     """Return True for a name such as appVersion, False for one such as unit_price, and None for any other."""
     words = [word.lower().removesuffix("s") for word in _WORD.findall(column_name)]
@@ -92,7 +98,7 @@ class ColumnNumbers:
         self._is_named_version = [word.lower() for word in _WORD.findall(name)[-1:]] == ["version"]
         self._loses_text_as_real = False
         self._cell_by_number: dict[float, str] = {}
-        self._max_numbers = MAX_REMEMBERED_NUMBERS // column_count
+        self._max_numbers = max_remembered_numbers(column_count)
 
     def add(self, line_number: int, cell: str) -> None:
         """Record a cell of the column."""

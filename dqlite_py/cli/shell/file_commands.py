@@ -11,6 +11,7 @@ import click
 
 from dqlite_py.backup import scratch
 from dqlite_py.cli.progress import progress_bar
+from dqlite_py.cli.shell.csv_alterations import ALTERATION_REMEDY
 from dqlite_py.cli.shell.csv_import import CsvFile, inspect_csv
 from dqlite_py.cli.shell.file_transaction import FileTransaction, apply_file
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, SqlShell
@@ -120,6 +121,10 @@ def import_csv(shell: SqlShell, path: str, table: str) -> None:
     if not known:
         remarks.append(f"created the table with columns {definitions}")
     click.echo(escape_controls("; ".join(remarks)), err=True)
+    for warning in csv_file.warnings:
+        click.echo(escape_controls(f"Warning: {warning}"), err=True)
+    if csv_file.warnings:
+        click.echo(ALTERATION_REMEDY, err=True)
 
 
 def _insert_rows(shell: SqlShell, csv_file: CsvFile, table: str, transaction: FileTransaction) -> int:
