@@ -292,7 +292,7 @@ class Authorizer:
         was_enabled, self.enabled = self.enabled, False
         try:
             token = schema.refresh(connection)
-            touched.finalize((token, self.state.settings), has_virtual_tables=schema.has_virtual_tables)
+            touched.finalize((token, self.state.settings), schema.virtual_tables)
             touched.uses_other_version_index = schema.uses_other_version_index(connection, self.sql, self._parameters)
             if needs_program and not touched.has_program:
                 self._add_program(touched)
@@ -377,7 +377,7 @@ class Authorizer:
                 if special_hash != previous:
                     self.reserved_names = ReservedNames(connection)
                     self.may_trust_schema = may_trust_schema(connection)
-                self.extensions.refresh(token, has_virtual_tables=self._schema.has_virtual_tables)
+                self.extensions.refresh(token, has_virtual_tables=self.has_virtual_tables)
                 self._refreshed_token, self._special_hash = token, special_hash
         finally:
             self.enabled = was_enabled
@@ -458,7 +458,7 @@ class Authorizer:
     @property
     def has_virtual_tables(self) -> bool:
         """Whether the schema had virtual tables when it was last refreshed."""
-        return self._schema.has_virtual_tables
+        return bool(self._schema.virtual_tables)
 
     @property
     def may_use_cached_program(self) -> bool:

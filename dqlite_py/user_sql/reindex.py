@@ -59,7 +59,7 @@ _IF_COMPUTED: Final = """
 # own and their tables' definitions. The verdict depends on nothing else.
 _PLAIN_INDEXES: Final[WeakKeyDictionary[apsw.Connection, set[int]]] = WeakKeyDictionary()
 _STAMPS: Final = f"SELECT name FROM sqlite_schema WHERE name GLOB '{VERSION_STAMP_PREFIX}*'"  # noqa: S608
-_VIRTUAL: Final = "SELECT 1 FROM {} WHERE type = 'table' AND rootpage = 0 LIMIT 1"
+_VIRTUAL: Final = "SELECT CAST(name AS BLOB) FROM {} WHERE type = 'table' AND rootpage = 0"
 # A trigger may call changes() directly or through a view.
 _CALLS_CHANGES: Final = f"""SELECT 1 FROM {{}}
     WHERE type IN ('trigger', 'view') AND sql GLOB '{any_case("*changes*")}' LIMIT 1"""  # noqa: S608
@@ -326,7 +326,7 @@ class SchemaCache:
         self.token: int | None = None  # of the schema at the last refresh
         self._programs: ProgramReader | None = None
         self._unverified_root_pages: frozenset[int] = frozenset()
-        self.has_virtual_tables = False  # these access other tables without the authorizer
+        self.virtual_tables: frozenset[str] = frozenset()  # in lower case; they access others without the authorizer
         self.may_call_changes = False  # possibly from inside a trigger
         self.mentions_fail = False  # a definition may have the conflict clause FAIL
 
@@ -343,7 +343,8 @@ class SchemaCache:
     def _examine_special_objects(self, session: Connection) -> None:
         self._special_hash = None
         source = schema_source(session)
-        self.has_virtual_tables = bool(session.execute(_VIRTUAL.format(source)).fetchall())
+        names: Any = session.execute(_VIRTUAL.format(source)).fetchall()
+        self.virtual_tables = frozenset(name.decode(errors="replace").lower() for (name,) in names)
         self.may_call_changes = bool(session.execute(_CALLS_CHANGES.format(source)).fetchall())
         self.mentions_fail = bool(session.execute(_MENTIONS_FAIL.format(source)).fetchall())
         self._unverified_root_pages = frozenset(

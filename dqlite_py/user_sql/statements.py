@@ -581,7 +581,7 @@ class StatementRunner:
         total_changes().
         """
         before = self._connection.total_changes()
-        if not self._wrote_only_ordinary_tables:
+        if self._authorizer.has_virtual_tables or not self._wrote_only_ordinary_tables:
             self.flush_virtual_tables()
         written = self._connection.total_changes() - before + self._flushed_row_count
         self._require_foreign_keys()

@@ -102,13 +102,13 @@ class TableAccess:
         elif operation not in _NO_TABLE_ACCESS:
             self.read_tables = self.written_tables = None
 
-    def finalize(self, compiled_for: object, *, has_virtual_tables: bool) -> None:
+    def finalize(self, compiled_for: object, virtual_tables: frozenset[str]) -> None:
         """Record that the authorizer has reported all that it will, once the statement has started.
 
-        If the schema has virtual tables, or the authorizer reported nothing, the statement is
-        assumed to read and write all tables.
+        If the statement uses one of the schema's ``virtual_tables``, or the authorizer reported nothing, it
+        is assumed to read and write all tables. ``add_program`` finds a virtual table that only a join names.
         """
-        if has_virtual_tables or not self.has_records:
+        if not (self.has_records and virtual_tables.isdisjoint(self.object_names)):
             self.read_tables = self.written_tables = None
         self.has_program &= compiled_for == self.compiled_for
         self.is_final, self.compiled_for = True, compiled_for

@@ -94,6 +94,14 @@ async def conflicts_through_triggers(member):
     return response.HasField("error")
 
 
+async def conflicts_with_all_tables(member):
+    """Return whether a write to audit conflicts with an earlier read of another table."""
+    _, version = await query(member, "SELECT * FROM parent")
+    await execute_successfully(member, "INSERT INTO audit (rowid, n) SELECT abs(random()), 1")
+    response = await execute(member, "SELECT 1", reads=[pb.Read(version=version, tables=["parent"])])
+    return response.HasField("error")
+
+
 async def changes_in_a_trigger(member):
     await execute_successfully(member, WRITE, connection=pb.Connection(changes=40))
     return (await query(member, "SELECT n FROM audit"))[0]
@@ -122,7 +130,13 @@ CACHES = {
     "column names": Cache((ADD_CITY,), column_names, {("name", "mail", "city")}),
     "plans and pragmas": Cache(("CREATE INDEX by_mail ON t(mail)",), plan_and_pragma, (True, 1)),
     "tables of the feed": Cache((ADD_CITY,), columns_in_the_feed, [["rowid", "name", "mail", "city"]]),
-    "virtual tables": Cache(("CREATE VIRTUAL TABLE v USING fts5(a)",), tables_read, {"all"}),
+    "tables of a query": Cache(("DROP TABLE t", "CREATE VIRTUAL TABLE t USING fts5(a)"), tables_read, {"all"}),
+    # This index buffers its writes, so that SQLite's counters do not reveal them.
+    "virtual tables": Cache(
+        ("DROP TABLE audit", "CREATE VIRTUAL TABLE audit USING fts5(n, content='', columnsize=0)"),
+        conflicts_with_all_tables,
+        True,
+    ),
     "tables of a statement": Cache(
         ("CREATE TRIGGER g AFTER UPDATE ON t BEGIN INSERT INTO audit VALUES (1); END",),
         conflicts_through_triggers,

@@ -177,6 +177,17 @@ def test_a_compiled_statement_without_a_cached_record_is_compiled_again(session:
 def test_virtual_tables_may_access_all_tables(session: apsw.Connection) -> None:
     session.execute("CREATE VIRTUAL TABLE words USING fts5(t, content='log')")
     assert run(session, "SELECT * FROM words")[1] is None  # it reads the other table
+    assert run(session, "INSERT INTO Words VALUES(1)")[0] is None
+    assert run(session, "SELECT log.t FROM log JOIN words USING (t)")[1] is None  # only its program shows it
+    session.execute("CREATE VIEW found AS SELECT * FROM words")
+    assert run(session, "SELECT count(*) FROM found")[1] is None
+
+
+def test_a_virtual_table_affects_only_the_statements_that_use_it(session: apsw.Connection) -> None:
+    session.execute("CREATE VIRTUAL TABLE words USING fts5(t, content='log')")
+    assert run(session, "SELECT t FROM log")[1] == {"log"}
+    assert run(session, "INSERT INTO log VALUES(1)")[0] == {"log"}
+    session.execute("CREATE TRIGGER indexing AFTER INSERT ON log BEGIN INSERT INTO words VALUES (new.t); END")
     assert run(session, "INSERT INTO log VALUES(1)")[0] is None
 
 
