@@ -24,6 +24,7 @@ from dqlite_py.auth.grants import PermissionCheck, cancel_on_revocation
 from dqlite_py.auth.refusals import AuthOldRevision, AuthRefusal, UserEmpty
 from dqlite_py.auth.service import TOKEN_METADATA_KEYS, AuthService
 from dqlite_py.auth.state import ANONYMOUS_CALLER, AuthState, Caller
+from dqlite_py.auth.stream_login import StreamLogin
 from dqlite_py.errors import InvalidClientApiVersion, NoLeader, NotSupportedForLearner
 from dqlite_py.pb.rpc_pb2 import RangeRequest
 from dqlite_py.replica.contract import ReplicaPort
@@ -65,16 +66,21 @@ class AccessGate:
         """Return the user that the call's client certificate logs in as, or None."""
         return self._auth.certificate_user(call.metadata, call.certificate_name)
 
-    async def run_as_caller(self, call: CallContext, work: Callable[[Caller | None], Awaitable[T]]) -> T:
+    async def run_as_caller(
+        self, call: CallContext, work: Callable[[Caller | None], Awaitable[T]], login: StreamLogin | None = None
+    ) -> T:
         """Authenticate the call, then run ``work`` with the authenticated user as its argument.
 
         ``work`` receives None while authentication is off. Streaming handlers use this method to
-        authorize each message separately. Raises InvalidAuthToken.
+        authorize each message separately. With ``login``, the stream can outlive its token. Raises
+        InvalidAuthToken.
         """
         if self._auth.cache.is_auth_disabled:
             return await work(None)
         trail = CURRENT_TRAIL.get() or self._new_trail("", call)
-        return await self._run_with_auth_retry(call, Access.SERVICE_AUTHORIZES, lambda known: work(known.caller), trail)
+        return await self._run_with_auth_retry(
+            call, Access.SERVICE_AUTHORIZES, lambda known: work(known.caller), trail, login
+        )
 
     def guard_routes(self, routes: Iterable[Route]) -> list[Route]:
         """Return the routes with the access checks in front of each handler.
@@ -200,7 +206,12 @@ class AccessGate:
         return self._replica is None or self._replica.leader_id != 0
 
     async def _run_with_auth_retry(
-        self, call: CallContext, access: Access, work: Callable[[CallContext], Awaitable[T]], trail: CallAuditor
+        self,
+        call: CallContext,
+        access: Access,
+        work: Callable[[CallContext], Awaitable[T]],
+        trail: CallAuditor,
+        login: StreamLogin | None = None,
     ) -> T:
         """Authorize the call and run ``work``, retrying if the cached users and roles were stale.
 
@@ -214,7 +225,7 @@ class AccessGate:
         last: Caller | None = ANONYMOUS_CALLER
         try:
             for _ in range(MAX_AUTH_ATTEMPTS):
-                admitted = await self._authorize(call, access, trail)
+                admitted = await self._authorize(call, access, trail, login)
                 try:
                     return await work(admitted)
                 except (AuthOldRevision, UserEmpty):
@@ -227,7 +238,9 @@ class AccessGate:
             raise
         raise AuthOldRevision
 
-    async def _authorize(self, call: CallContext, access: Access, trail: CallAuditor) -> CallContext:
+    async def _authorize(
+        self, call: CallContext, access: Access, trail: CallAuditor, login: StreamLogin | None = None
+    ) -> CallContext:
         """Check that the caller has the ``access`` level, and return the call context with the
         authenticated user filled in. Raises if access is denied.
         """
@@ -237,7 +250,8 @@ class AccessGate:
         )
         if not known.enabled:
             return call
-        caller = await auth.identify_caller(call.metadata, call.certificate_name) or ANONYMOUS_CALLER
+        verification = auth.identify_caller(call.metadata, call.certificate_name)
+        caller = await (verification if login is None else login.identify_caller(verification)) or ANONYMOUS_CALLER
         trail.user = caller.name
         if caller is ANONYMOUS_CALLER and access not in _LOCAL_LEVELS and not (await auth.linearizable_state()).enabled:
             return call  # authentication was disabled, and this member had lagged

@@ -62,7 +62,9 @@ async def _completed_batches(renewals: asyncio.Queue[_PendingRenewal | None]) ->
         yield ready
 
 
-def run_as_anonymous(_call: CallContext, work: Callable[[Caller | None], Awaitable[Any]]) -> Awaitable[Any]:
+def run_as_anonymous(
+    _call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], _login: object = None
+) -> Awaitable[Any]:
     """Call ``work(None)``, where None means that there is no authenticated user.
 
     Routes that are built without access checks use this function in place of authentication.

@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from dqlite_py.auth.state import Caller
+from dqlite_py.auth.stream_login import StreamLogin
 from dqlite_py.errors import NotRead
 from dqlite_py.http.grpc.service import (
     CallContext,
@@ -52,7 +53,9 @@ class RunAsCaller(Protocol):
     ``gate.AccessGate.run_as_caller`` implements it.
     """
 
-    def __call__(self, call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /) -> Awaitable[Any]:
+    def __call__(
+        self, call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], login: StreamLogin | None = None, /
+    ) -> Awaitable[Any]:
         """Run ``work`` as the authenticated caller; retry if users or roles changed meanwhile."""
 
 

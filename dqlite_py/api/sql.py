@@ -25,6 +25,7 @@ from dqlite_py.api.unsent_results import UnsentResults
 from dqlite_py.auth.grants import cancel_on_revocation
 from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
+from dqlite_py.auth.stream_login import StreamLogin
 from dqlite_py.errors import NotCapable, OutcomeUnknown
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
@@ -47,9 +48,9 @@ _REVOKED_IN_COMMIT: Final = (
 class _SqlHandlers:
     """The gRPC handlers of the SQL service.
 
-    They end a running stream if its user loses the necessary permission. For a user who may write
-    but not read, they remove rows and error details from the responses. They charge the
-    responses to the ``UnsentResults`` of a call that has them.
+    They end a running stream if its user loses the necessary permission, but not if the user's
+    login token expires. For a user who may write but not read, they remove rows and error details
+    from the responses. They charge the responses to the ``UnsentResults`` of a call that has them.
     """
 
     def __init__(self, service: SqlService, as_caller: RunAsCaller, max_request_bytes: int) -> None:
@@ -97,16 +98,20 @@ class _SqlHandlers:
 
     async def snapshot(self, requests: AsyncIterator[pb.QueryRequest], send: SendResponse, call: CallContext) -> None:
         """Serve one read transaction: stream the result of each query, until the client ends the call."""
-        with closing(self._service.create_read_transaction()) as transaction:
+        with (
+            closing(self._service.create_read_transaction()) as transaction,
+            closing(StreamLogin(self._service.auth_cache)) as login,
+        ):
             done = pb.QueryResponse(done=True, snapshot_id=transaction.id, max_request_bytes=self._max_request_bytes)
             async for request in requests:
                 try:
                     await self._as_caller(
-                        call, partial(self._query, transaction.query, request, send, call.unsent_results)
+                        call, partial(self._query, transaction.query, request, send, call.unsent_results), login
                     )
                 except NotCapable:
                     await send_with_timeout(send, pb.QueryResponse(unfinished=True))
                 else:
+                    transaction.end_query()
                     await send_with_timeout(send, done)
 
     async def _query(
@@ -165,10 +170,11 @@ class _SqlHandlers:
                     await transaction.abort()
             return response
 
+        login = StreamLogin(self._service.auth_cache)
         try:
             async for request in requests:
                 database = database or request.begin.database
-                response = await self._as_caller(call, partial(step, request))
+                response = await self._as_caller(call, partial(step, request), login)
                 response.sequence = request.sequence
                 if request.HasField("begin"):
                     response.max_request_bytes = self._max_request_bytes
@@ -176,6 +182,7 @@ class _SqlHandlers:
                 if not transaction.is_open:
                     return
         finally:
+            login.close()
             await transaction.abort()
 
     async def hold_temporary(
@@ -245,8 +252,9 @@ class _SqlHandlers:
 
         try:
             async with AsyncExitStack() as revocation:
+                login = revocation.enter_context(closing(StreamLogin(auth_cache)))
                 async for request in requests:
-                    response = await self._as_caller(call, partial(step, request))
+                    response = await self._as_caller(call, partial(step, request), login)
                     await send(response)
                     if not upload.is_open:
                         return
@@ -277,7 +285,9 @@ def routes_for_embedded_node(service: SqlService, audit: AuditLog) -> dict[str, 
     calls are still written to the audit log.
     """
 
-    async def as_named_caller(call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /) -> Any:
+    async def as_named_caller(
+        call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], _login: StreamLogin | None = None, /
+    ) -> Any:
         return await work(call.caller)
 
     return routes_by_path(

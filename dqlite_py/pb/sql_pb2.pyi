@@ -641,9 +641,11 @@ class QueryRequest(_message.Message):
     packs_rows: _builtins.bool
     """Allows `packed_rows` in the response, which cost both sides a tenth of the time."""
     resumed_version: _builtins.int
-    """Only in the first request of Snapshot: the version of a lost snapshot, at which the transaction
+    """In the first request of Snapshot: the version of a lost snapshot, at which the transaction
     continues. The call fails with ABORTED once a query needs a page that has changed since. The client
     must check that the response has this `version`, and the `schema_header` of the lost snapshot.
+    After a query that has moved the transaction and then failed: the version before the move, to which
+    the transaction returns. Servers before 0.7.0 ignore that.
     """
     @_builtins.property
     def statement(self) -> Global___Statement: ...
@@ -729,7 +731,9 @@ class QueryResponse(_message.Message):
     max_request_bytes: _builtins.int
     """As in TransactResponse."""
     has_newer_version: _builtins.bool
-    """In the first response to a query with `reads`: the member has a newer version, but has not moved to it."""
+    """In the first response to a query with `reads`: the member has a newer version, but has not moved to it.
+    Since 0.7.0, it is not set if the tables of this query are known to be unchanged there.
+    """
     schema_header: _builtins.bytes
     """In the first response to a query of Snapshot: opaque bytes that change with the schema and its pragmas."""
     needs_no_callbacks: _builtins.bool

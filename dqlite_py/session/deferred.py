@@ -87,6 +87,11 @@ class _QueryReply:
                     return
             message = await self._next_message()
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the query has ended with an error that the state of the database may have caused."""
+        return self.response.HasField("error") and self.response.error.code != SQLITE_INTERRUPT
+
     def agrees_with(self, recorded: Any) -> bool:
         """Return whether the query has returned the recorded response."""
         return self.is_complete and are_equivalent(self.response, recorded)
@@ -233,10 +238,7 @@ class DeferredTransaction:
                     if self._servers.interruptions != interruptions:
                         raise exceptions.interrupted_error()
                 if self._stream is not None:
-                    reply = await self._exchange(self._stream, request, level, may_advance=self.advances)
-                    if self.advances and reply.first.version > self._version:
-                        self.reads.advance_to(reply.first.version)
-                    return reply
+                    return await self._query_own_snapshot(self._stream, request, level)
                 return await self._query_new_snapshot(request, level)
             except CallFailed as failure:
                 self.close()
@@ -247,10 +249,20 @@ class DeferredTransaction:
                 reason = describe_failure(failure)
         raise exceptions.OperationalError(f"cannot read from a snapshot: {reason}. Run the query again")
 
+    async def _query_own_snapshot(self, stream: CallStream, request: Request, level: Consistency) -> _QueryReply:
+        """Run a query, before which the server may advance. If it fails in the newer state, the server returns."""
+        reply = await self._exchange(stream, request, level, may_advance=self.advances)
+        is_repeatable = not request.HasField("function_result")  # no Python function has run yet
+        if self.advances and reply.first.version > self._version and reply.has_failed and is_repeatable:
+            reply = await self._exchange(stream, request, level, resumed_version=self._version)
+        if self.advances and reply.first.version > self._version:
+            self.reads.advance_to(reply.first.version)
+        return reply
+
     async def _advance(self, request: Request, old: _QueryReply) -> _QueryReply:
         """Return the query's reply on the newest state if the earlier reads agree with that, and otherwise ``old``.
 
-        The earlier reads are repeated only if the query's result differs there.
+        The earlier reads are repeated only if the query succeeds there, with another result.
         """
         self.advances = False
         if not self.is_replayable:
@@ -261,7 +273,8 @@ class DeferredTransaction:
                 reply = _QueryReply(stream, first)
                 await reply.buffer_result(request, self.max_buffered_bytes)
                 is_waiting = reply.response.HasField("function_calls")
-                if first.version <= old.first.version or (not is_waiting and reply.agrees_with(old.response)):
+                is_equal = first.version <= old.first.version or (not is_waiting and reply.agrees_with(old.response))
+                if is_equal or reply.has_failed:
                     self.advances = True
                 elif reply.is_complete and (reads := await self._repeat_reads(stream, _LOCAL)) is not None:
                     if is_waiting:  # the repeated reads have ended the query
@@ -356,9 +369,16 @@ class DeferredTransaction:
             raise SnapshotUnsupported from None
 
     async def _exchange(
-        self, stream: CallStream, request: Request, level: Consistency, *, may_advance: bool = False
+        self,
+        stream: CallStream,
+        request: Request,
+        level: Consistency,
+        *,
+        may_advance: bool = False,
+        resumed_version: int = 0,
     ) -> _QueryReply:
         query = self._to_query(request, level)
+        query.resumed_version = resumed_version
         if may_advance:
             query.reads.extend(self.reads.to_messages())
         if 0 < self._max_request_bytes < query.ByteSize():  # the server would end the stream

@@ -11,7 +11,7 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.state import Caller
@@ -31,15 +31,24 @@ from dqlite_py.sql.versions import index_of, version_at
 from dqlite_py.sqlite.read_snapshots import ReadSnapshot
 from dqlite_py.sqlite.readers import current_cancellation
 from dqlite_py.sqlite.statement_errors import StatementError
+from dqlite_py.user_sql.table_access import SCHEMA_TABLE, TableSet
 
 # These pragmas read fields of the first page that a resumed snapshot has only in their newest state.
 _SIZE_PRAGMAS: Final = re.compile(r"pragma.{0,80}(?:page|freelist)_count", re.IGNORECASE | re.DOTALL)
 
 
+class _EarlierState(NamedTuple):
+    """The state that a transaction has left for its latest query."""
+
+    snapshot: ReadSnapshot
+    version: int
+    is_resumed: bool
+
+
 class ReadTransaction:
     """One client's read transaction. Its first query takes the snapshot. Event loop only.
 
-    The caller runs one query at a time, and must close the transaction.
+    The caller runs one query at a time, calls ``end_query`` after each, and must close the transaction.
     """
 
     def __init__(
@@ -55,6 +64,9 @@ class ReadTransaction:
         self._later_writes = later_writes
         self._is_resumed = False  # its snapshot is newer than its version, and excludes the pages that differ
         self._reaches_leader = True  # after one failure, no further query waits for the leader
+        self._has_outdated_reads = False  # the leader has not confirmed them, so it no longer advances
+        self._earlier: _EarlierState | None = None  # kept until the query has succeeded
+        self._latest_stream: ResultStream | None = None
         self.id = b""  # by which its client interrupts it
         self._latest_deadline: CpuDeadline | None = None
         self._limits = limits
@@ -72,7 +84,8 @@ class ReadTransaction:
         """Run a query on the snapshot, and return a stream that the caller must close.
 
         The first query selects the database and the consistency level. Each query is authorized. A later
-        query with ``reads`` first moves to the newest version, if those tables are unchanged there.
+        query with ``reads`` first moves to the newest version, if those tables are unchanged there. If it
+        then fails, the next request can return to the earlier state with ``resumed_version``.
 
         Raises NotCapable if only a transaction on the leader can run the query, TooManyRequests if
         the tenant has too many snapshots, SnapshotLost, or the errors of ``SqlService.query``. The
@@ -87,6 +100,11 @@ class ReadTransaction:
                 raise SnapshotLost
             return await self._calls_or_rows(request, caller)
         self._stop_calling()
+        if (earlier := self._earlier) is not None and earlier.version == request.resumed_version:
+            assert self._snapshot is not None
+            self._snapshot.close()
+            (self._snapshot, self._version, self._is_resumed), self._earlier = earlier, None
+        self._release_earlier()
         stream = self._new_stream(request, caller)
         try:
             await self._start(request, caller, stream)
@@ -104,6 +122,17 @@ class ReadTransaction:
         self._calling = calling, stream
         calling.start(self._start(request, caller, stream, calling))
         return await self._calls_or_rows(request, caller, has_newer_version=has_newer_version)
+
+    def end_query(self) -> None:
+        """Release the state before the latest query, whose responses have been sent, unless that query has failed."""
+        if self._latest_stream is None or not self._latest_stream.has_failed:
+            self._release_earlier()
+        self._latest_stream = None
+
+    def _release_earlier(self) -> None:
+        earlier, self._earlier = self._earlier, None
+        if earlier is not None and not earlier.snapshot.is_closed:
+            earlier.snapshot.close()
 
     async def _calls_or_rows(
         self, request: pb.QueryRequest, caller: Caller | None, *, has_newer_version: bool = False
@@ -138,18 +167,19 @@ class ReadTransaction:
         stream: ResultStream,
         calling: CallingStatement[None] | None = None,
     ) -> None:
-        self._latest_deadline = stream.cpu_deadline
+        self._latest_deadline, self._latest_stream = stream.cpu_deadline, stream
         snapshot = self._snapshot or await self._take_snapshot(request, caller)
         if request.database != self._database or (self._is_resumed and _SIZE_PRAGMAS.search(request.statement.sql)):
             raise SnapshotLost
         may_advance = request.reads and calling is None and self._reaches_leader
+        is_behind = False
         if (
             may_advance
             and self._later_writes.may_exist(self._database, index_of(self._version))
             and await self._has_newer_version(request)
         ):
-            newer = await self._advance(request, caller, snapshot)
-            snapshot, stream.has_newer_version = newer or snapshot, newer is None
+            newer = None if self._has_outdated_reads else await self._advance(request, caller, snapshot)
+            snapshot, is_behind = newer or snapshot, newer is None
         require_read_permission(await self._auth_cache.committed_state(), caller, self._database)
 
         def run(session: SqlConnection, flow: StreamingQuery) -> None:
@@ -162,6 +192,15 @@ class ReadTransaction:
         await stream.start(self._databases.stream(self._database, run, has_own_snapshot=True))
         stream.version = self._version  # ``start`` has set the database's current version
         stream.schema_header = snapshot.schema_header
+        stream.has_newer_version = is_behind and not await self._are_unchanged(stream.tables_read)
+
+    async def _are_unchanged(self, tables: TableSet) -> bool:
+        """Return whether the leader confirms that neither these tables nor the schema differ in the newest state."""
+        if tables is None:
+            return False
+        reads = [pb.Read(version=self._version, tables=tables or (SCHEMA_TABLE,))]
+        index = max(self._databases.last_write_index(self._database), 0)  # it may have been dropped
+        return await self._later_writes.are_reads_current(self._database, reads, index)
 
     async def _has_newer_version(self, request: pb.QueryRequest) -> bool:
         """Return whether the database has changed. The snapshot stays valid, so False is always a safe result."""
@@ -175,17 +214,19 @@ class ReadTransaction:
 
     async def _advance(self, request: pb.QueryRequest, caller: Caller | None, old: ReadSnapshot) -> ReadSnapshot | None:
         """Replace the snapshot with the newest state and return that, if the request's ``reads`` are current there."""
-        unused, index = await self._open_snapshot(self._database, caller)
+        newer, index = await self._open_snapshot(self._database, caller)
         try:
             if not await self._later_writes.are_reads_current(self._database, request.reads, index):
+                self._has_outdated_reads = True
                 return None
             if old.is_closed:  # the transaction may have been closed, and would not close the new snapshot
                 raise SnapshotLost
-            self._snapshot, unused = unused, old
-            self._version, self._is_resumed = version_at(index), False
-            return self._snapshot
+            self._earlier = _EarlierState(old, self._version, self._is_resumed)
+            self._snapshot, self._version, self._is_resumed = newer, version_at(index), False
+            return newer
         finally:
-            unused.close()
+            if newer is not self._snapshot:
+                newer.close()
 
     def _open_snapshot(self, name: str, caller: Caller | None) -> Awaitable[tuple[ReadSnapshot, int]]:
         tenant = tenant_of(caller, name)
@@ -216,6 +257,7 @@ class ReadTransaction:
         """Release the snapshot. Further calls do nothing."""
         self._stop_calling()
         self._resources.close()
+        self._release_earlier()
         if self._snapshot is not None and not self._snapshot.is_closed:  # it has replaced the first one
             self._snapshot.close()
 

@@ -316,6 +316,17 @@ class ResultStream:
             self._restart()
             self._error = error
 
+    @property
+    def tables_read(self) -> TableSet:
+        """The tables that the started query reads. None stands for all tables, and follows an early error."""
+        return self._tables
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the query has ended with an error."""
+        response = self._leader_response
+        return self._error is not None or (response is not None and response.HasField("error"))
+
     def set_leader_response(self, response: pb.QueryResponse) -> None:
         """Use the leader's response to the forwarded query as the result of this stream."""
         self._leader_response = response

@@ -211,6 +211,61 @@ def test_each_query_takes_one_request_while_no_table_that_was_read_is_written(sh
     assert served == served[:1] * 4
 
 
+def run(connection, sql):
+    with connection.cursor() as cursor:
+        return cursor.execute(sql).fetchall()
+
+
+@pytest.fixture
+def sales(shop):
+    run(shop, "CREATE TABLE sale AS SELECT 5 AS amount")
+    yield
+    run(shop, "DROP TABLE IF EXISTS sale")
+    run(shop, "DROP TABLE IF EXISTS search")
+
+
+@pytest.mark.parametrize("has_full_text_table", [False, True])
+@pytest.mark.usefixtures("sales")
+def test_a_query_runs_once_unless_its_own_table_is_written(shop, monkeypatch, has_full_text_table):
+    if has_full_text_table:
+        run(shop, "CREATE VIRTUAL TABLE search USING fts5(text)")
+    requests, query = [], ReadTransaction.query
+    monkeypatch.setattr(ReadTransaction, "query", lambda *arguments: requests.append(1) or query(*arguments))
+    with transaction.atomic():
+        assert run(shop, "SELECT stock FROM item WHERE name = 'desk'") == []
+        for name in ("lamp", "chair", "bed"):
+            put(connections["other"], name)
+            assert run(shop, "SELECT amount FROM sale") == [(5,)]
+        assert len(requests) == 4
+        run(connections["other"], "UPDATE sale SET amount = 6")
+        assert run(shop, "SELECT amount FROM sale") == [(5,)]  # the block has read the old amount
+
+
+@pytest.mark.parametrize("writes_earlier_table", [False, True])
+@pytest.mark.parametrize(
+    "change",
+    ["ALTER TABLE sale RENAME amount TO net", "DROP TABLE sale", f"INSERT INTO sale VALUES ({2**63 - 1})"],
+)
+@pytest.mark.usefixtures("sales")
+def test_a_block_does_not_move_to_a_state_in_which_its_query_fails(shop, change, writes_earlier_table):
+    with transaction.atomic():
+        assert run(shop, "SELECT stock FROM item WHERE name = 'desk'") == []
+        run(connections["other"], change)
+        if writes_earlier_table:
+            put(connections["other"], "lamp")
+        for _ in range(2):
+            assert run(shop, "SELECT sum(sale.amount) FROM sale") == [(5,)]
+        assert run(shop, "SELECT count(*) FROM sale") == [(1,)]
+
+
+@pytest.mark.usefixtures("sales")
+def test_a_block_moves_to_a_state_in_which_its_query_has_become_valid(shop):
+    with transaction.atomic():
+        assert names(shop) == []
+        run(connections["other"], "ALTER TABLE sale RENAME amount TO net")
+        assert run(shop, "SELECT sale.net FROM sale") == [(5,)]
+
+
 def test_a_block_continues_after_an_exception_has_interrupted_a_query(shop, monkeypatch):
     async def interrupted(_stream):
         raise KeyboardInterrupt
