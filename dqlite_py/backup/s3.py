@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import io
 import threading
+import time
 from base64 import b64encode
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -32,6 +33,7 @@ _RANGE_GROWTH: Final = 16
 _READ_BYTES: Final = 64 << 10  # at most this much of a download is lost with its connection
 _PART_BYTES: Final = 5 << 20  # the minimum of S3, because a broken connection costs the current part
 _PLANNED_PARTS: Final = 9_000  # of at most 10,000; the size of an object is only an estimate
+_FAST_PART_S: Final = 5.0
 _TICK_INTERVAL_S: Final = 0.1
 _REQUIRED_FIELDS: Final = {
     "put_object": "ETag",
@@ -182,7 +184,9 @@ class _Body(io.BytesIO):
 class _Upload:
     """An object that is being written: one PUT if it is small, otherwise a multipart upload.
 
-    Threads send the parts, so that the link is busy while the caller produces the next one.
+    Threads send the parts, so that the link is busy while the caller produces the next one. On a
+    fast link, two parts are in transit, which hides the wait for each response. On a slow one, that
+    wait is negligible, and a broken connection would cost both parts.
     """
 
     def __init__(self, path: str, tick: Callable[[], None], part_bytes: int) -> None:
@@ -195,6 +199,7 @@ class _Upload:
         self._running: deque[Future[Any]] = deque()
         self._parts: list[dict[str, Any]] = []
         self._cancelled = threading.Event()
+        self._is_fast = False
 
     def write(self, data: bytes) -> None:
         """Append ``data``. All parts but the last have the same size, as some services require."""
@@ -227,14 +232,18 @@ class _Upload:
         self._upload_id = self._upload_id or start_upload(self._path)
         body = self._take_body()
         self._digests.append(body.digest)
-        self._finish_parts(0)
-        part = {"UploadId": self._upload_id, "PartNumber": len(self._digests)}
-        self._running.append(_in_thread(partial(_request, "upload_part", self._path, body, **part)))
+        self._finish_parts(1 if self._is_fast else 0)
+        self._running.append(_in_thread(partial(self._put_part, len(self._digests), body)))
+
+    def _put_part(self, number: int, body: _Body) -> dict[str, Any]:
+        began_s = time.monotonic()
+        response = _request("upload_part", self._path, body, UploadId=self._upload_id, PartNumber=number)
+        self._is_fast = time.monotonic() - began_s < _FAST_PART_S
+        return {"PartNumber": number, "ETag": response["ETag"]}
 
     def _finish_parts(self, remaining: int) -> None:
         while len(self._running) > remaining:
-            response = self._result(self._running.popleft())
-            self._parts.append({"PartNumber": len(self._parts) + 1, "ETag": response["ETag"]})
+            self._parts.append(self._result(self._running.popleft()))
 
     def _join_parts(self) -> None:
         parts = {"UploadId": self._upload_id, "MultipartUpload": {"Parts": self._parts}}

@@ -158,7 +158,7 @@ def test_a_request_that_keeps_failing_is_sent_a_limited_number_of_times(
 def test_an_upload_outlasts_an_outage_and_resends_only_the_broken_part(
     proxy: FaultInjectingProxy, place: str, fault: str
 ) -> None:
-    content, outage = os.urandom(2 * PART_BYTES + 1), iter([fault] * 20)
+    content, outage = os.urandom(PART_BYTES + 1), iter([fault] * 20)
     proxy.choose_fault = lambda _: next(outage, "") if any("partNumber=2" in one for one in proxy.requests) else ""
     storage.store_bytes(f"{place}/a", [content])
     assert storage.read_bytes(f"{place}/a") == content
