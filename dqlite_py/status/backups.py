@@ -110,7 +110,8 @@ def _of_stored_files(destination: BackupDestination, place: str) -> Iterator[tup
         yield _Problem(f"the newest backup in {place} cannot be restored", remedy, destination.restore_error), 0
     if destination.history_short:
         summary = f"the archive in {place} is much shorter than --snapshot-history"
-        yield warning(summary, HISTORY_REMEDY, delay_label="it reaches back"), destination.history_s
+        # The backups restore, and frequent snapshots with the default retention always have this effect.
+        yield warning(summary, HISTORY_REMEDY, delay_label="it reaches back", is_advisory=True), destination.history_s
     if destination.older_damage:
         summary = f"an older backup in {place} cannot be restored"
         yield warning(summary, OLDER_DAMAGE_REMEDY, destination.older_damage, is_advisory=True), 0

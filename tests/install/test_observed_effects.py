@@ -137,7 +137,7 @@ def test_the_error_is_that_of_the_last_exit(line: str, cause: str, monkeypatch: 
         ("", "--restore=/mnt/a", True),
         ("--restore=/mnt/a", "--restore=/mnt/b", True),
         ("--restore=/mnt/a", "--restore=/mnt/a --restore-revision=7", True),
-        ("--restore=/mnt/a", "--restore=/mnt/a/ --restore-identity=/root/key", False),
+        ("--restore=/mnt/a", "--restore=/mnt/a/ --restore-identity=/mnt/key", False),
         ("", "--bump-revision=9 --mark-compacted", False),
     ],
 )
@@ -238,9 +238,9 @@ def test_only_the_same_restore_can_be_repeated_also_after_other_changes(machine:
 def test_a_destination_is_probed_as_the_service_and_its_warning_is_in_the_report(machine: SystemdMachine) -> None:
     machine.install_successfully(LONE)
     keys = "[default]\naws_access_key_id = root\naws_secret_access_key = secret\n"
-    machine.check_output(f"mkdir /root/.aws && printf '{keys}' >/root/.aws/credentials")
+    machine.check_output(f"mkdir -p /mnt/admin/.aws && printf '{keys}' >/mnt/admin/.aws/credentials")
     words = "--snapshot-schedule @yearly --snapshot-dir s3://backups/edge -o json"
-    done = machine.check_output(f"HOME=/root AWS_ENDPOINT_URL=http://127.0.0.1:9 dqlite-py service set {words}")
+    done = machine.check_output(f"HOME=/mnt/admin AWS_ENDPOINT_URL=http://127.0.0.1:9 dqlite-py service set {words}")
     assert [text for text in json.loads(done)["warnings"] if "--snapshot-dir" in text and "credentials" in text]
 
 
