@@ -25,7 +25,8 @@ __all__ = ["INTERNAL_STATUS", "STATUS_BY_ERROR", "Code", "go_code_name", "grpc_e
 STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     # the outcome is unknown
     errors.OutcomeUnknown: (Code.UNAVAILABLE, "etcdserver: request timed out"),
-    errors.LeaderChanged: (Code.UNAVAILABLE, "etcdserver: leader changed"),
+    # Never "leader changed": etcd says that only of reads, so clients such as Helm resend the request.
+    errors.LeaderChanged: (Code.UNAVAILABLE, "etcdserver: request timed out, possibly due to previous leader failure"),
     errors.RequestTimeout: (Code.UNAVAILABLE, "etcdserver: request timed out"),
     errors.ConnectionLost: (Code.UNAVAILABLE, "etcdserver: request timed out, possibly due to connection lost"),
     errors.ServerStopped: (Code.UNAVAILABLE, "etcdserver: server stopped"),

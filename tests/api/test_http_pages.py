@@ -15,7 +15,7 @@ from dqlite_py.api.health_pages import HealthPages
 from dqlite_py.api.listeners import HttpServer
 from dqlite_py.api.routes import Access, make_route
 from dqlite_py.api.web import WebApp
-from dqlite_py.errors import LeaderChanged, ReadInterrupted, StartRefused
+from dqlite_py.errors import NoLeader, ReadInterrupted, StartRefused
 from dqlite_py.http.grpc.service import Code
 from dqlite_py.http.web import BodyReadError
 from dqlite_py.metrics.histogram import Histogram
@@ -104,13 +104,13 @@ def test_without_a_leader_only_the_local_check_is_healthy() -> None:
 
 def test_a_failed_linearizable_read_is_reported_with_its_reason() -> None:
     async def scenario(site: PageServer) -> None:
-        site.replica.barrier_error = LeaderChanged()
+        site.replica.barrier_error = NoLeader()
         status, _, body = await site.get("/health")
         assert status == 503
-        assert json.loads(body)["reason"] == "RANGE ERROR:etcdserver: leader changed"
+        assert json.loads(body)["reason"] == "RANGE ERROR:etcdserver: no leader"
         status, _, body = await site.get("/readyz")
         assert status == 503
-        assert b"[-]linearizable_read failed: etcdserver: leader changed" in body
+        assert b"[-]linearizable_read failed: etcdserver: no leader" in body
         assert (await site.get("/livez"))[::2] == (200, b"ok\n")
 
     run_with_server(scenario)
@@ -118,10 +118,10 @@ def test_a_failed_linearizable_read_is_reported_with_its_reason() -> None:
 
 def test_each_check_has_its_own_path() -> None:
     async def scenario(site: PageServer) -> None:
-        site.replica.barrier_error = LeaderChanged()
+        site.replica.barrier_error = NoLeader()
         assert (await site.get("/readyz/serializable_read"))[::2] == (200, b"ok\n")
         status, _, body = await site.get("/readyz/linearizable_read")
-        failed = b"[-]linearizable_read failed: etcdserver: leader changed\n\n"
+        failed = b"[-]linearizable_read failed: etcdserver: no leader\n\n"
         assert (status, body) == (503, failed)
         assert (await site.get("/livez/linearizable_read"))[0] == 404
         assert (await site.get("/readyz?exclude=linearizable_read&exclude=unknown"))[0] == 200
