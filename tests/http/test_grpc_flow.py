@@ -205,26 +205,65 @@ def test_a_lazy_message_is_produced_as_the_client_reads_it(fields: tuple[tuple[b
     serving(scene, brook.method, limits=ROOMY)
 
 
-def test_a_lazy_message_that_ends_early_is_an_error() -> None:
-    brook, short, long = (LazyMethod(10, 100), LazyMethod(10, 100, 1_001), LazyMethod(1, 1, MAX_RESPONSE_BYTES + 1))
-    brook.fails_after = 5
+@pytest.mark.parametrize(("parts", "said_bytes"), [(5, 1_000), (10, 1_001)], ids=["failure", "wrong size"])
+def test_a_lazy_message_that_ends_early_resets_its_stream(parts: int, said_bytes: int) -> None:
+    brook, echo = LazyMethod(10, 100, said_bytes), Echo()
+    brook.fails_after = parts
 
     async def scene(site: PortHarness) -> None:
-        for one, status in (
-            (brook, (Code.OUT_OF_RANGE, "gone")),
-            (short, (Code.INTERNAL, "grpc: the response is 1 bytes shorter than announced")),
-            (
-                long,
-                (Code.RESOURCE_EXHAUSTED, "grpc: trying to send message larger than max (2147483648 vs. 2147483647)"),
-            ),
-        ):
-            site.service.methods[b"/t.T/Brook"] = one.method
-            peer = await site.connect()
-            answer = await peer.call("/t.T/Brook", QUESTION)
-            assert answer.status == status
-            assert answer.messages == []
+        peer = await site.connect()
+        answer = await peer.call("/t.T/Brook", QUESTION)
+        assert (answer.reset, answer.ended) == (h2.INTERNAL_ERROR, False)
+        assert (await peer.call("/t.T/Unary", QUESTION)).status == (Code.OK, "")
 
-    serving(scene, brook.method)
+    serving(scene, brook.method, *echo.methods)
+
+
+def test_a_lazy_message_that_is_too_large_is_refused_before_it_begins() -> None:
+    async def scene(site: PortHarness) -> None:
+        answer = await (await site.connect()).call("/t.T/Brook", QUESTION)
+        text = "grpc: trying to send message larger than max (2147483648 vs. 2147483647)"
+        assert answer.status == (Code.RESOURCE_EXHAUSTED, text)
+
+    serving(scene, LazyMethod(1, 1, MAX_RESPONSE_BYTES + 1).method)
+
+
+def test_a_deadline_within_a_lazy_message_resets_its_stream() -> None:
+    brook = LazyMethod(1_000, 1_000)
+
+    async def scene(site: PortHarness) -> None:
+        peer = await site.connect(SHUT)
+        answer = await peer.call("/t.T/Brook", QUESTION, (b"grpc-timeout", b"1S"))
+        await asyncio.sleep(2)
+        await peer.send()
+        assert (answer.reset, answer.ended) == (h2.CANCEL, False)
+        assert brook.closed
+        assert held_bytes(peer) == 0
+
+    serving(scene, brook.method, limits=ROOMY)
+
+
+def test_a_deadline_after_the_last_part_of_a_lazy_message_leaves_it_whole() -> None:
+    async def scene(site: PortHarness) -> None:
+        peer = await site.connect(SHUT)
+        answer = await peer.call("/t.T/Brook", QUESTION, (b"grpc-timeout", b"1S"))
+        await asyncio.sleep(2)
+        await peer.send(h2.window_update(1, 20_000))
+        assert answer.messages == [(0, bytes(10_000))]
+        assert answer.status[0] == Code.DEADLINE_EXCEEDED
+
+    serving(scene, LazyMethod(1, 10_000).method, limits=ROOMY)
+
+
+def test_a_shutdown_within_a_lazy_message_does_not_end_its_stream_normally() -> None:
+    async def scene(site: PortHarness) -> None:
+        peer = await site.connect(SHUT)
+        answer = await peer.call("/t.T/Brook", QUESTION)
+        await site.port.stop(0.1)
+        peer.hear()
+        assert (answer.reset, answer.ended) == (h2.INTERNAL_ERROR, False)
+
+    serving(scene, LazyMethod(1_000, 1_000).method, limits=ROOMY)
 
 
 def test_a_cancelled_lazy_message_is_not_produced_further() -> None:

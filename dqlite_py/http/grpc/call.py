@@ -39,6 +39,7 @@ from dqlite_py.http.grpc.service import (
 )
 from dqlite_py.http.grpc.shedding import CallWindow, CallWindows
 from dqlite_py.http.h2.connection import H2Connection
+from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.http.h2.request_head import RequestHead
 from dqlite_py.http.h2.sender import H2Stream
@@ -215,6 +216,7 @@ class GrpcCall(ABC):
         "_started_s",
         "_stream",
         "_ticket",
+        "_unsent_bytes",
         "_withheld_window_bytes",
         "_work",
         "ended",
@@ -241,6 +243,7 @@ class GrpcCall(ABC):
         # Set while the handler waits to send.
         self._drain_waiter: asyncio.Future[None] | None = None
         self._headers_sent = False
+        self._unsent_bytes = 0  # of a message whose length prefix is already sent
         # Single-request calls move this to the end of the request.
         self._started_s = stream.started_s
         self.ended = False  # the status is sent, or the client is gone
@@ -469,9 +472,9 @@ class GrpcCall(ABC):
         response is never compressed, because gRPC sends a message's length first, and the
         compressed length is not known in advance.
         """
-        left_bytes = message.size_bytes
         async with aclosing(message.parts) as parts:
-            prefix = _prefix(left_bytes)
+            prefix = _prefix(message.size_bytes)
+            self._unsent_bytes = message.size_bytes
             if not self.ended:
                 if not self._headers_sent:
                     self._start_headers()
@@ -479,12 +482,12 @@ class GrpcCall(ABC):
             async for part in parts:
                 if self.ended:  # the paced cancellation of this task is still pending
                     raise asyncio.CancelledError
-                left_bytes -= sum(map(len, part))
+                self._unsent_bytes -= sum(map(len, part))
                 self._host.connection.send_large_response_part(self._stream, part)
                 self._host.schedule_flush()
                 await self._wait_until_drained()
-        if left_bytes:
-            raise GrpcError(Code.INTERNAL, f"grpc: the response is {left_bytes} bytes shorter than announced")
+        if self._unsent_bytes:
+            raise GrpcError(Code.INTERNAL, f"grpc: the response is {self._unsent_bytes} bytes shorter than announced")
 
     async def _wait_until_drained(self) -> None:
         """Wait until the client has received most of the queued responses."""
@@ -526,14 +529,31 @@ class GrpcCall(ABC):
         self._close(Code.OK)
 
     def _send_status(self, code: Code, text: str, reason: str = "") -> None:
-        """End the call with trailers. If nothing was sent yet, it is a trailers-only response."""
+        """End the call with trailers. If nothing was sent yet, it is a trailers-only response.
+
+        Within a message, the stream is reset instead, because trailers would make it look complete.
+        """
         if self.ended:
+            return
+        if self._unsent_bytes:
+            self._reset(code)
             return
         fields = [*(() if self._headers_sent else RESPONSE_HEADERS), *_status_fields(code, text, reason)]
         if self._head.has_unknown_encoding:
             fields.append(ACCEPTED_ENCODINGS)
         connection = self._host.connection
         connection.send_headers(self._stream, connection.encoder.encode(tuple(fields)), end=True)
+        self._host.schedule_flush()
+        self._close(code)
+
+    def _reset(self, code: Code) -> None:
+        """End the call with RST_STREAM. ``code`` is the status that the metrics record.
+
+        Clients report CANCEL as their own deadline. After INTERNAL_ERROR, etcd's client resumes a watch.
+        REFUSED_STREAM is no option: clients would resend the request, which may be a deletion.
+        """
+        reason = ErrorCode.CANCEL if code is Code.DEADLINE_EXCEEDED else ErrorCode.INTERNAL_ERROR
+        self._host.connection.reset_stream(self._stream, reason)
         self._host.schedule_flush()
         self._close(code)
 
