@@ -171,7 +171,7 @@ class ServerPorts:
         counters: ServerCounters,
         token: ClusterToken,
     ) -> None:
-        self._config, self._tls = config, security.client_context
+        self._config, self._tls, self._http_tls = config, security.client_context, security.http_context
         metrics, self._routes = MetricsRegistry(), services.guarded_routes()
         self._dispatcher = CallInstrumentation(self._routes.values(), _call_failed, config.observability)
         ca_pem = bytes if security.client_ca is None else security.client_ca.pem
@@ -281,7 +281,7 @@ class ServerPorts:
 
     async def _open_http(self, server: HttpServer, urls: tuple[str, ...], tasks: asyncio.TaskGroup) -> None:
         endpoints = _endpoints(urls)
-        for secure, tls in ((False, None), (True, self._tls)):
+        for secure, tls in ((False, None), (True, self._http_tls)):
             addresses = [endpoint.address for endpoint in endpoints if endpoint.uses_tls is secure]
             await server.start(addresses, tasks, tls)
 

@@ -40,6 +40,7 @@ log = logging.getLogger(__name__)
 
 TLS_PORT_NAMES = ("client", "peer")
 CLIENT_ALPN = ("h2", "http/1.1")
+HTTP_ONLY_ALPN = ("http/1.1",)  # the metrics port and --listen-client-http-urls do not speak HTTP/2
 TLS_VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 SelfSignedPairFactory = Callable[[], tuple[str, str]]
 """Creates or renews a self-signed key pair if necessary, and returns its two paths.
@@ -87,6 +88,7 @@ class ServerTls:
     jwt_keys: SigningKeys | None = None
     enrollment: EnrollmentService | None = None  # only with the certificates of install.sh
     certifier: AddressCertifier = field(default_factory=AddressCertifier)
+    http_context: ssl.SSLContext | None = None  # like ``client_context``, for the ports that speak only HTTP/1.1
 
     @property
     def verifies_peer_hosts(self) -> bool:
@@ -97,7 +99,7 @@ class ServerTls:
         """Present certificates that are also valid for ``address``. With "", present the files as they are."""
         if address != self.certifier.address:
             self.certifier.address = address
-            for context in (self.client_context, self.peer_tls and self.peer_tls.server_context):
+            for context in (self.client_context, self.http_context, self.peer_tls and self.peer_tls.server_context):
                 if isinstance(context, ReloadingTlsContext):
                     context.reload()
 
@@ -132,14 +134,15 @@ def load_server_tls(
     sides = {"client": settings.client, "peer": settings.peer}
     pairs = _self_signed_factories(config, datadir)
     files = {port: _files(side, pairs.get(port)) for port, side in sides.items() if side.enabled}
-    clients, authority, peers, certifier = None, None, None, AddressCertifier()
+    clients, http, authority, peers, certifier = None, None, None, None, AddressCertifier()
     enrollment = EnrollmentService.create_if_ca_is_managed(*(tls_files.ca_bundle for tls_files in files.values()))
     if enrollment:
         enrollment.read_offer = partial(read_offer, config)
     if "client" in files:
-        clients = _client_port_context(
-            settings.client, files["client"], policy, refusals["client"], enrollment, certifier
+        offering = partial(
+            _client_port_context, settings.client, files["client"], policy, refusals["client"], enrollment, certifier
         )
+        clients, http = offering(CLIENT_ALPN), offering(HTTP_ONLY_ALPN) if _has_https_only_port(config) else None
         authority = ClientCaBundle(files["client"])
     if "peer" in files:
         peers = _peer_contexts(settings.peer, files["peer"], policy, refusals["peer"], enrollment, certifier)
@@ -150,7 +153,7 @@ def load_server_tls(
         list(pairs.values()),
         bytes if authority is None else authority.pem,
         store,
-        _periodic_work(clients, peers, enrollment),
+        _periodic_work([clients, http], peers, enrollment),
     )
     try:
         renewal.store_ca_bundle()
@@ -160,11 +163,17 @@ def load_server_tls(
         )
     renewal.expiry_monitor.log_problems()
     signing = _load_signing_keys(config.authentication.jwt)
-    return ServerTls(clients, authority, peers, join_tls_files(settings), renewal, signing, enrollment, certifier)
+    return ServerTls(clients, authority, peers, join_tls_files(settings), renewal, signing, enrollment, certifier, http)
+
+
+def _has_https_only_port(config: ServerConfig) -> bool:
+    """Return whether a port without gRPC uses TLS."""
+    urls = (*config.member.listen_metrics_urls, *config.serving.http_urls)
+    return any(Endpoint.parse("listen-urls", url).uses_tls for url in urls)
 
 
 def _periodic_work(
-    clients: ssl.SSLContext | None, peers: NetworkTls | None, enrollment: EnrollmentService | None
+    clients: list[ssl.SSLContext | None], peers: NetworkTls | None, enrollment: EnrollmentService | None
 ) -> list[Callable[[], None]]:
     """Return the callbacks that the certificate renewal task runs periodically.
 
@@ -175,7 +184,7 @@ def _periodic_work(
     same callbacks, and runs them before each of its responses. The returned list then has one more
     callback, which resets the rate limit of that service's audit logging.
     """
-    contexts = [clients] if peers is None else [clients, peers.server_context, peers.client_context]
+    contexts = clients if peers is None else [*clients, peers.server_context, peers.client_context]
     work = [context.close_untrusted for context in contexts if isinstance(context, ReloadingTlsContext)]
     if enrollment is None:
         return work
@@ -203,12 +212,13 @@ def _client_port_context(
     refusals: HandshakeLimiter,
     enrollment: EnrollmentService | None,
     certifier: AddressCertifier,
+    alpn: Sequence[str],
 ) -> ssl.SSLContext:
     return server_context(
         files,
         policy=policy,
         verify_clients=side.verifies_clients,
-        alpn=CLIENT_ALPN,
+        alpn=alpn,
         monitor=refusals,
         allowed=SubjectAllowlist(hosts=side.allowed_hosts, refused_unit=WITNESS_ORG_UNIT),
         reissue=partial(certifier.reissue, files),

@@ -238,7 +238,7 @@ class WitnessHealthServer:
                     log.warning("metrics port disabled", extra={"reason": reason})
                     continue
                 for sock in sockets:
-                    tls = security.client_context if endpoint.uses_tls else None
+                    tls = security.http_context if endpoint.uses_tls else None
                     server = await asyncio.start_server(
                         self._handle_connection, sock=sock, limit=MAX_REQUEST_BYTES, backlog=LISTEN_BACKLOG, ssl=tls
                     )
