@@ -10,7 +10,8 @@ import errno
 import os
 import socket
 import stat
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.errors import StartRefused
@@ -153,9 +154,10 @@ async def require_addresses_free(addresses: Sequence[ListenAddress], *, reuse_po
     """Check that all ``addresses`` can be bound at the same time, by listening on them briefly.
 
     ``reuse_port`` sets ``SO_REUSEPORT``, which allows a shared port. Raises StartRefused with the
-    first unavailable address and its setting.
+    first unavailable address and its setting, or with two addresses that exclude each other.
     """
     sockets: list[socket.socket] = []
+    owners: list[ListenAddress] = []  # of each socket
     try:
         for address in addresses:
             host, port, setting = address
@@ -163,12 +165,40 @@ async def require_addresses_free(addresses: Sequence[ListenAddress], *, reuse_po
             try:
                 sockets += await listen_at(host, port, all_addresses=all_addresses, reuse_port=reuse_port)
             except (OSError, ValueError) as error:
-                raise StartRefused(
-                    reason=f"cannot listen on {host}:{port}: {explain_listen_error(address, error)}"
-                ) from None
+                reason = explain_listen_error(address, error)
+                if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
+                    own = await _find_collision(address, all_addresses, zip(owners, sockets, strict=True))
+                    reason = reason if own is None else _explain_collision(address, own)
+                raise StartRefused(reason=f"cannot listen on {host}:{port}: {reason}") from None
+            owners += [address] * (len(sockets) - len(owners))
     finally:
         for one in sockets:
             one.close()
+
+
+async def _find_collision(
+    address: ListenAddress,
+    all_addresses: Collection[tuple[str, int]],
+    opened: Iterable[tuple[ListenAddress, socket.socket]],
+) -> ListenAddress | None:
+    """Close the ``opened`` sockets one by one, and return the address whose socket was in the way, if any.
+
+    The kernel decides, because host names and wildcards can overlap in many ways.
+    """
+    for owner, listener in opened:
+        listener.close()
+        with suppress(OSError):  # the address is still in use
+            for probe in await listen_at(address.host, address.port, all_addresses=all_addresses):
+                probe.close()
+            return owner
+    return None
+
+
+def _explain_collision(address: ListenAddress, other: ListenAddress) -> str:
+    return (
+        f"this URL of --{address.setting} overlaps with {other.host}:{other.port} of --{other.setting}; "
+        "give each URL its own port, also for http:// and https://"
+    )
 
 
 def require_socket_path_usable(path: str, setting: str) -> None:
