@@ -28,7 +28,7 @@ class OpenConnections(NamedTuple):
         self.readers.paused = True
         self.readers.interrupt(0.0)
         self.loop_reader.interrupt(0.0)
-        if not (self.readers.close() and self.loop_reader.close()):
+        if not self.readers.close(self.loop_reader):
             raise ReadersBusy
         self.snapshots.close_connections()
         self.writers.close()

@@ -241,13 +241,13 @@ class ReaderPool:
         finally:
             self._interrupting -= 1
 
-    def close(self) -> bool:
-        """Close all connections if none is in use; otherwise change nothing and return False."""
+    def close(self, other: ReaderPool | None = None) -> bool:
+        """Close this pool and ``other`` if no connection is in use; otherwise change nothing and return False."""
         taken: list[_Reader] = []
         self._closed = True
         while self._idle:
             taken.append(self._idle.popleft())
-        if len(taken) != len(self._all) or self._interrupting:
+        if len(taken) != len(self._all) or self._interrupting or (other is not None and not other.close()):
             self._closed = False
             self._idle.extend(taken)
             return False

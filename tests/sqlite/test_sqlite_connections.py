@@ -59,6 +59,17 @@ def test_an_unused_connection_holds_no_page_cache(tmp_path: Path) -> None:
     database.close()
 
 
+def test_closing_idle_connections_during_a_short_query_leaves_all_of_them_usable(tmp_path: Path) -> None:
+    database = create(tmp_path, "one")
+    database.read_inline(lambda _: database.close_idle_connections(), is_one_statement=True)
+    assert not database.is_dormant
+    for read in (database.read, database.read_inline):
+        assert read(lambda session: session.execute("SELECT 1").fetchall()) == [(1,)]
+    database.close_idle_connections()
+    assert database.is_dormant
+    database.close()
+
+
 def test_connections_can_be_opened_while_a_checkpoint_writes_the_first_page(tmp_path: Path) -> None:
     class MainFile(apsw.VFSFile):
         def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
