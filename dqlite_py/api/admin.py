@@ -9,7 +9,6 @@ import re
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final
 
 from dqlite_py.api import backup_health
@@ -25,7 +24,6 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catch_up import SICKNESSES
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql.extension_monitor import confirmed_mismatches
-from dqlite_py.sql.integrity_check import supervised_problems
 from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.system.interfaces import VIRTUAL_IP_DEVICE, read_network
 from dqlite_py.system.tls.expiry import CertificateValidity
@@ -151,9 +149,8 @@ class AdminHandlers:
         """Check the integrity of this member's database files, after a checkpoint if requested."""
         if request.checkpoint:
             await self.replica.checkpoint()
-        must_end = self.replica.do_writes_wait_for_checkpoint  # the check holds up the checkpoints
         try:
-            databases = await self.replica.check_databases(partial(supervised_problems, must_end))
+            databases = await self.replica.check_databases()
         except (ReadInterrupted, StatementError) as error:
             raise ReadOvertaken from error
         versions, leader_id = self.replica.sqlite_versions(), self.replica.leader_id

@@ -64,6 +64,7 @@ from dqlite_py.replica.write.space_ledger import SpaceLedger
 from dqlite_py.seams import Clock, Disk, Network, Random, WorkerFactory
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
+from dqlite_py.sqlite.supervised_query import StartDeadline, no_deadline
 
 _CONTEXT_PREFIX_BYTES = 8
 
@@ -111,6 +112,7 @@ class ReplicaSettings:
     peer_versions: VersionRange = SUPPORTED_VERSIONS  # the supported versions of the peer protocol
     former_clusters: frozenset[int] = frozenset()  # see ``PeerIdentity``
     sql_extensions: Extensions = NO_EXTENSIONS
+    start_deadline: StartDeadline = no_deadline  # limits the CPU time of integrity checks
 
 
 async def assemble_replica(
@@ -280,7 +282,7 @@ class ReplicaComponents:
             env, databases, self.applier, checkpointer, membership, driver, transport, self._snapshot_space
         )
         self.repair_source = RepairSource(env, databases, self.exporter)
-        self.scrubber = PageScrubber(env, databases, changes, checkpointer)
+        self.scrubber = PageScrubber(env, databases, changes, checkpointer, self.settings.start_deadline)
         self.user_databases = UserDatabases(env, databases, leadership, driver, self.router, self.exporter)
 
     def _build_periodic_checks(self) -> None:

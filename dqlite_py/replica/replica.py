@@ -7,9 +7,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from dqlite_py.errors import CorruptFile, DiskFull, Fatal, NoLeader, ReadInterrupted
@@ -27,6 +29,7 @@ from dqlite_py.replica.write.write_budget import disk_cost_of, disk_full_error
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.extensions import Extensions, Mismatch
 from dqlite_py.sqlite.integrity import database_problems
+from dqlite_py.sqlite.supervised_query import run_supervised
 
 T = TypeVar("T")
 
@@ -495,14 +498,16 @@ class Replica:
         """
         self._components.tasks.fail(CorruptFile(path=(await self._primary()).db.path, detail=detail))
 
-    async def check_databases(
-        self, find_problems: Callable[[SqlConnection], list[str]] = database_problems
-    ) -> list[IntegrityReport]:
+    async def check_databases(self) -> list[IntegrityReport]:
         """Run SQLite's integrity check on every database, and compute the SHA-256 of its file.
 
         The digest covers the database file as the last checkpoint left it. No checkpoint runs meanwhile.
+        The check has no time limit, but raises StatementError once writes wait for a checkpoint, or if a
+        user's expression needs too much memory.
         """
         components = self._components
+        start_deadline, must_end = components.settings.start_deadline, self.do_writes_wait_for_checkpoint
+        find_problems = partial(run_supervised, database_problems, start_deadline, math.inf, must_end)
         reports = []
         await self.wait_ready()  # SQL cannot run before that
         async with components.checkpointer.exclusive():

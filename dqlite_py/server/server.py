@@ -39,6 +39,7 @@ from dqlite_py.server.root_user import ensure_authentication
 from dqlite_py.server.services import ServerServices
 from dqlite_py.server.startup import MemberStartupResult, open_or_join_cluster
 from dqlite_py.sql.extension_monitor import log_mismatches
+from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.sqlite.extensions import Extensions
 from dqlite_py.system.clock import SystemClock
@@ -256,7 +257,14 @@ def _replica_settings(
         extra_peer_urls=dict(config.join.initial_cluster),
         former_clusters=membership.former_cluster_ids,
         sql_extensions=extensions,
+        start_deadline=_start_deadline,
     )
+
+
+def _start_deadline(limit_s: float, must_end: Callable[[], bool]) -> CpuDeadline:
+    deadline = CpuDeadline(0, limit_s, has_ended=must_end)
+    deadline.start()
+    return deadline
 
 
 @dataclass(eq=False, repr=False)

@@ -29,3 +29,11 @@ def damage(member: SimReplica, name: str = "etcd", page: int = 0) -> int:
 
 def wait_until_repaired(member: SimReplica) -> int:
     return member.parts.counters.repaired_databases
+
+
+async def forget_checksums(member: SimReplica, name: str) -> None:
+    """Write a database's file, and leave it without checksums, as the first release did."""
+    await member.replica.checkpoint()
+    hosted = member.database(name)
+    assert hosted is not None
+    hosted.db.checksums.truncate(0)

@@ -38,7 +38,7 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
     slow_down,
 )
-from tests.replica.repair_scenes import QUIET, damage, file_of, wait_until_repaired
+from tests.replica.repair_scenes import QUIET, damage, file_of, forget_checksums, wait_until_repaired
 from tests.replica.user_databases import create_database, hosted_by, rows, write
 
 pytestmark = pytest.mark.ci
@@ -97,7 +97,8 @@ def test_rows_that_violate_application_constraints_are_not_damage(tmp_path: Any,
         await create_database(cluster)
         for statement in statements:
             await write(member, "app", statement)
-        for _ in range(5):  # pages that no checkpoint has written have no checksums yet
+        for _ in range(5):
+            await forget_checksums(member, "app")
             await member.parts.scrubber.scrub_all()
         assert member.stopped_by is None
         assert wait_until_repaired(member) == 0

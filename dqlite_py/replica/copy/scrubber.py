@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from functools import partial
 
 from dqlite_py.errors import CorruptFile, DiskFull, ReadInterrupted, ReadOvertaken, RequestTimeout, StatementFailed
 from dqlite_py.replica.apply.checkpoints import Checkpointer
@@ -19,10 +20,12 @@ from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.sqlite.connections import schema_distrusted
 from dqlite_py.sqlite.frozen_file import MAX_FILE_READ_BYTES
 from dqlite_py.sqlite.integrity import STRUCTURAL_PROBLEM_PREFIX
+from dqlite_py.sqlite.supervised_query import StartDeadline, run_supervised
 
 _START_DELAY_S = 10.0  # the server is busy right after its start
 # SQLite checks a database in one call, which takes a second at this size.
 _MAX_QUICK_CHECK_BYTES = 64 << 20
+_MAX_QUICK_CHECK_CPU_S = 30.0  # the check also evaluates users' generated columns and constraints
 
 
 def find_btree_damage(session: SqlConnection) -> str:
@@ -44,6 +47,7 @@ class PageScrubber:
     _databases: DatabaseSet
     _changes: CatalogChangeApplier
     _checkpointer: Checkpointer
+    _start_deadline: StartDeadline
 
     async def run(self) -> None:
         """Scrub all databases periodically, until cancelled."""
@@ -85,13 +89,15 @@ class PageScrubber:
         # Tested first, as the next test scans all checksums.
         if size_bytes > _MAX_QUICK_CHECK_BYTES:  # pragma: no cover - huge database
             return
-        if hosted.db.checksums.covers_pages(size_bytes // hosted.record.page_size):
+        # Pages beyond the end of the file are in the WAL, and get their checksums from a checkpoint.
+        if hosted.db.checksums.covers_pages(min(size_bytes, hosted.db.file_size_bytes) // hosted.record.page_size):
             return
+        check = partial(run_supervised, find_btree_damage, self._start_deadline, _MAX_QUICK_CHECK_CPU_S, bool)
         try:
-            damage = await hosted.read(find_btree_damage)
+            damage = await hosted.read(check)
         except (ReadInterrupted, ReadOvertaken, RequestTimeout, StatementFailed):
-            # The check cannot run: the database is closed, too busy, or has a failing CHECK
-            # expression. The checksums are then computed without it.
+            # The check cannot run: the database is closed, too busy, or has a failing or too
+            # expensive expression. The checksums are then computed without it.
             return  # pragma: no cover - rare race
         if damage:  # pragma: no cover - rare corruption
             raise CorruptFile(path=hosted.db.path, detail=damage)
