@@ -323,8 +323,8 @@ MUTANTS: Final = (
     Mutant(
         name="rollback-does-not-wait-for-readers",
         within="ReaderPool.close",
-        old="len(taken) != len(self._all) or self._interrupting",
-        new="self._interrupting",
+        old="len(taken) != len(self._all) or self._interrupting or (other is not None and not other.close())",
+        new="self._interrupting or (other is not None and not other.close())",
         slip="the readers were interrupted, so they seem to be finished",
         breaks="a rollback waits until all readers have finished",
         chosen_from="code",

@@ -20,7 +20,7 @@ from tests.kit.simulation.scenarios import (
     settle_follower,
     slow_down,
 )
-from tests.replica.repair_scenes import damage
+from tests.replica.repair_scenes import damage, forget_checksums
 from tests.replica.snapshot_scenes import InlineWorker, put_many
 from tests.replica.user_databases import create_database, hosted_by, rows, write
 
@@ -83,9 +83,26 @@ def test_the_scrubber_skips_a_database_that_is_dropped_while_it_opens(tmp_path: 
     async def scene(cluster: SimCluster) -> None:
         member = others_than(cluster, await create_database(cluster))[0]
         await settle_follower(cluster, member)
+        for _ in range(4):  # checkpoints close an idle database
+            await member.replica.checkpoint()
+        await forget_checksums(member, "app")  # otherwise the scrubber needs no connection
         await drop_while_a_read_opens(cluster, member)
 
     run_scenario(tmp_path, scene)
+
+
+def test_the_scrubber_skips_a_database_that_is_dropped_before_its_turn(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await create_database(cluster)
+        await leader.replica.checkpoint()
+        damage(leader, "app")
+        scrubbing = asyncio.ensure_future(leader.parts.scrubber.scrub_all())
+        await leader.replica.databases.drop("app")
+        assert not scrubbing.done()
+        await scrubbing
+        assert (leader.stopped_by, leader.parts.counters.damaged_pages) == (None, 0)
+
+    run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, scrub_bytes_per_s=16 << 10))
 
 
 def test_damage_is_ignored_in_a_database_that_is_dropped_while_it_opens(tmp_path: Path) -> None:

@@ -39,6 +39,16 @@ def find_btree_damage(session: SqlConnection) -> str:
     return str(message) if str(message).startswith(STRUCTURAL_PROBLEM_PREFIX) else ""
 
 
+def _needs_quick_check(hosted: HostedDatabase) -> bool:
+    """Return whether a database is small, and its file has pages without checksums."""
+    size_bytes = hosted.db.size_bytes
+    # Tested first, as the next test scans all checksums.
+    if size_bytes > _MAX_QUICK_CHECK_BYTES:  # pragma: no cover - huge database
+        return False
+    # Pages beyond the end of the file are in the WAL, and get their checksums from a checkpoint.
+    return not hosted.db.checksums.covers_pages(min(size_bytes, hosted.db.file_size_bytes) // hosted.record.page_size)
+
+
 @dataclass(eq=False, repr=False)
 class PageScrubber:
     """Verifies the database files in the background, at a limited rate. Event loop only."""
@@ -85,16 +95,9 @@ class PageScrubber:
         The scrubber computes the missing checksums from the file's content afterwards. Without this
         check, those checksums would make existing damage look valid.
         """
-        size_bytes = hosted.db.size_bytes
-        # Tested first, as the next test scans all checksums.
-        if size_bytes > _MAX_QUICK_CHECK_BYTES:  # pragma: no cover - huge database
-            return
-        # Pages beyond the end of the file are in the WAL, and get their checksums from a checkpoint.
-        if hosted.db.checksums.covers_pages(min(size_bytes, hosted.db.file_size_bytes) // hosted.record.page_size):
-            return
         check = partial(run_supervised, find_btree_damage, self._start_deadline, _MAX_QUICK_CHECK_CPU_S, bool)
         try:
-            damage = await hosted.read(check)
+            damage = await hosted.read(check) if _needs_quick_check(hosted) else ""
         except (ReadInterrupted, ReadOvertaken, RequestTimeout, StatementFailed):
             # The check cannot run: the database is closed, too busy, or has a failing or too
             # expensive expression. The checksums are then computed without it.
