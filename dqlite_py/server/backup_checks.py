@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from dqlite_py.backup import encryption, storage
+from dqlite_py.backup.s3 import is_s3_url
 from dqlite_py.backup.storage import FileMissing, SnapshotRefused
 from dqlite_py.config import ServerConfig
 from dqlite_py.config.data_directory import default_snapshot_directory
@@ -43,8 +44,8 @@ def require_valid_backup_settings(config: ServerConfig) -> None:
 
 
 def probe_destinations(config: ServerConfig) -> list[str]:
-    """Try to access each backup destination, with a timeout, and return a message for each one that
-    has a problem.
+    """Try to access each backup destination and the bucket of a pending restore, with a timeout, and
+    return a message for each one that has a problem.
     """
     faults = []
     if config.snapshots.history_s and not _makes_backups(config):
@@ -59,7 +60,21 @@ def probe_destinations(config: ServerConfig) -> list[str]:
         except SnapshotRefused as error:
             advice = "The server will start, but its backups will fail until this is fixed"
             faults.append(f"--{setting}: {error.reason.rstrip('.')}. {advice}")
+    if is_s3_url(config.join.restore) and not DataDir.has_identity(OsDisk(), config.member.data_dir):
+        try:
+            _probe_source(config.join.restore)
+        except SnapshotRefused as error:
+            faults.append(f"--restore: {error.reason}")
     return faults
+
+
+def _probe_source(place: str) -> None:
+    """Raise SnapshotRefused unless a bucket can be read. A single file needs no permission to list."""
+    try:
+        storage.list_files(place)
+    except SnapshotRefused as error:
+        if not (storage.is_denied(error) and storage.exists(place)):
+            raise
 
 
 def _makes_backups(config: ServerConfig) -> bool:
