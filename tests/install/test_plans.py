@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
+import pwd
 import socket
 from collections.abc import Iterable
 from contextlib import nullcontext
@@ -13,8 +16,20 @@ from types import SimpleNamespace
 import pytest
 
 from dqlite_py.cli.go_flags import WrongFlag
-from dqlite_py.cli.installer import inspection, installed, k3s_script, k3s_setup, leaving, operations, removal, restore
-from dqlite_py.cli.installer.arguments import parse_install
+from dqlite_py.cli.installer import (
+    credentials,
+    inspection,
+    installed,
+    k3s_migration,
+    k3s_script,
+    k3s_setup,
+    leaving,
+    messages,
+    operations,
+    removal,
+    restore,
+)
+from dqlite_py.cli.installer.arguments import parse_install, parse_set
 from dqlite_py.cli.installer.checks import check
 from dqlite_py.cli.installer.facts import Command, Facts, Host, K3sFacts
 from dqlite_py.cli.installer.flags import Flags
@@ -23,9 +38,11 @@ from dqlite_py.cli.installer.k3s_migration import Migration, move_data, running_
 from dqlite_py.cli.installer.layout import Layout, Program
 from dqlite_py.cli.installer.membership import former_cluster_file
 from dqlite_py.cli.installer.plan import plan
+from dqlite_py.cli.installer.report import reporting
 from dqlite_py.cli.installer.settings import Settings, resolve
 from dqlite_py.cli.installer.steps import Step
 from dqlite_py.cli.installer.virtual_ip import VIRTUAL_IP_UNIT
+from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal import token_file
 from dqlite_py.transfer import etcd_file
@@ -244,3 +261,68 @@ def test_a_flag_of_k3s_is_refused_with_the_place_where_it_belongs() -> None:
 def test_an_option_without_its_value_is_refused(flag: str) -> None:
     with pytest.raises(StartRefused, match=f"{flag} needs a value"):
         parse_install([flag, "--cluster-init"], {})
+
+
+@pytest.mark.parametrize("parse", [parse_install, parse_set])
+def test_a_flag_with_which_the_server_would_only_exit_is_refused(parse) -> None:
+    with pytest.raises(StartRefused, match="--dry-run"):
+        parse(["--check-config", "--log-level=debug"], {})
+    assert parse(["--check-config=false"], {}).flags
+
+
+@pytest.mark.parametrize(
+    ("saved", "given", "is_reported"),
+    [
+        ("--cluster-init", "--tls-san=a.test", False),
+        ("--cluster-init --listen-client-urls=http://0.0.0.0:2379", "--tls-san=a.test", True),
+        ("--cluster-init --cert-file=/own.crt", "--tls-san=a.test", True),
+        ("--server=https://10.0.0.1:2379", "--replica", True),
+        ("--server=https://10.0.0.1:2379 --replica", "--replica", False),
+    ],
+)
+def test_a_flag_that_cannot_take_effect_is_reported(
+    saved: str, given: str, is_reported: bool, settings: Settings, capsys: pytest.CaptureFixture[str]
+) -> None:
+    make_member(settings.layout, *saved.split())
+    facts = read_facts(settings.layout, Command.SET, given)
+    with reporting(as_json=False, is_dry_run=True):
+        messages.announce(facts, check(facts))
+    assert (f"{given.partition('=')[0]} has no effect" in capsys.readouterr().err) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("other", "stays"),
+    [
+        ("--log-level=info", False),
+        ("--initial-advertise-peer-urls=https://n1.test:2380", True),
+        ("--advertise-client-urls=https://n1.test:2379", True),
+        ("--initial-cluster=n1=https://n1.test:2380", True),
+    ],
+)
+def test_a_removed_name_stays_in_the_certificates_while_the_member_advertises_it(
+    other: str, stays: bool, settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    layout = settings.layout
+    monkeypatch.setattr(Layout, "name", pwd.getpwuid(os.geteuid()).pw_name)
+    layout.token_file.write_text(TOKEN)
+    for given, earlier in (["--tls-san=n1.test"], []), ([], ["n1.test"]):
+        changed = resolve(layout, Flags((*FOUNDER, "--name=n1", other, *given)))
+        next(credentials.credential_steps(changed, "", earlier, has_token=True)).apply()
+        make_member(layout, *changed.saved)
+    assert ("n1.test" in CertificateDirectory(str(layout.settings)).certificate_hosts("peer")) == stays
+
+
+@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left on device"), MemoryError()])
+def test_k3s_returns_to_its_old_data_after_any_failure_of_the_import(
+    error: Exception, settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise error
+
+    undone: list[str] = []
+    monkeypatch.setattr(k3s_migration, "import_data", fail)
+    monkeypatch.setattr(k3s_migration, "carry_out", lambda steps, **_: undone.extend(one.description for one in steps))
+    *_, step = move_data(Migration(Datastore.SQLITE, tmp_path, imports=True), settings, K3S, has_data=False)
+    with pytest.raises(StartRefused, match="k3s was started again"):
+        step.apply()
+    assert "systemctl start --no-block k3s.service" in " ".join(undone)

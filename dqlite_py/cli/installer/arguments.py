@@ -189,6 +189,8 @@ def _check(word: str) -> None:
             reason=f"--{name} is a one-time operation and cannot be a flag of the service; run "
             "'dqlite-py service reset' or 'dqlite-py service restore PATH'"
         )
+    if Flags((word,)).is_on("check-config"):
+        raise StartRefused(reason="with --check-config, the service would exit at every start; use --dry-run")
     if name == "data-dir":
         raise StartRefused(
             reason="--data-dir is not supported: the service keeps its data in /var/lib/dqlite-py/data, and an "

@@ -70,13 +70,9 @@ def _check_restore(facts: Facts) -> None:
             if path in facts.host.unreadable_paths:
                 raise StartRefused(reason=f"--{name}: cannot read {path}")
         return
-    given, earlier, option = (
-        facts.idle_restore_flags.only(SOURCE_FLAGS),
-        facts.service.restored,
-        facts.settings.layout.option,
-    )
+    given, earlier = facts.idle_restore_flags.only(SOURCE_FLAGS), facts.service.restored
     if given.value("restore") and {*map(os.path.normpath, given)} != {*map(os.path.normpath, earlier)}:
-        origin = f", which came from {shlex.join(earlier)}" if earlier else ""
+        origin, option = f", which came from {shlex.join(earlier)}" if earlier else "", facts.settings.layout.option
         raise StartRefused(
             reason=f"--restore would have no effect, because this member has data{origin}. Nothing was changed. To "
             f"roll its cluster back, run `dqlite-py service restore{option} {shlex.quote(given.value('restore'))}`. To "

@@ -136,6 +136,9 @@ def credential_steps(
         )
     if settings.signs_certificates:
         retired = [host for host in earlier_hosts if host not in _hosts(settings)]
+        urls = " ".join(settings.configured.values("[a-z-]*advertise-[a-z]+-urls|initial-cluster"))
+        if any(re.search(rf"//\[?{re.escape(host)}]?:", urls) for host in retired):
+            retired = []  # the other members would no longer accept the certificate
         sign = partial(_sign_certificates, settings, retired, is_new_token=is_new)
         # A dry run must predict that only a new client certificate concerns k3s.
         for pairs in (("server", "peer"), ("client",)):

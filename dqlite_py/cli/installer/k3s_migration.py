@@ -114,12 +114,13 @@ def move_data(migration: Migration, settings: Settings, k3s: K3s, *, has_data: b
     def apply() -> None:
         try:
             import_data(settings, kind, str(source), restore.snapshot_copy(settings.layout), is_migration=True)
-        except StartRefused as error:
+        except Exception as error:  # k3s must not stay stopped, whatever has failed
+            cause = error.reason if isinstance(error, StartRefused) else f"cannot import {source}: {error!r}"
             try:
                 carry_out(undo_steps(migration, settings, k3s), is_dry_run=False)
             except StartRefused as second:
-                raise StartRefused(reason=f"{error.reason}. In addition, {second.reason}") from None
-            raise StartRefused(reason=f"{error.reason}. k3s was started again on {migration.source.value}") from None
+                raise StartRefused(reason=f"{cause}. In addition, {second.reason}") from None
+            raise StartRefused(reason=f"{cause}. k3s was started again on {migration.source.value}") from None
 
     if migration.imports and not has_data:
         yield Step(f"import {source}, and compare the data with the server's limits", apply)

@@ -39,6 +39,10 @@ def announce(facts: Facts, choices: Choices) -> None:
             say(f"The new flags replace the saved setting {shlex.quote(word)} by {shlex.join(replacements)}.")
     if idle := facts.idle_restore_flags:
         warn(f"nothing is restored, because this member has data; it ignores {shlex.join(idle)}")
+    if facts.request.flags.only("tls-san") and not settings.signs_certificates:
+        warn("--tls-san has no effect, because the service does not use the installer's certificates")
+    if facts.service.has_data and facts.request.flags.is_on("replica") and not facts.service.saved.is_on("replica"):
+        warn("--replica has no effect on a voter; remove the member, and join it again without its data")
     if facts.service.has_data and facts.settings.address not in ("", settings.address):
         say(f"This member moves from {facts.settings.address} to {settings.address}.")
     may_have_moved = facts.command is Command.UPGRADE  # it keeps the installed address, whichever the member has now

@@ -238,9 +238,7 @@ def _with_defaults(settings: Settings) -> Flags:
     entries = dict(entry.partition("=")[::2] for entry in flags.items("initial-cluster"))
     if own := re.fullmatch(r"(\w+)://.*:(\d+)/?", entries.get(flags.value("name") or settings.host_name, "")):
         peer, peer_port = own[1], int(own[2])
-    if not flags.only("initial-cluster") or settings.configured.is_on(
-        "follow-address"
-    ):  # a move outdates the listed URL
+    if not flags.only("initial-cluster") or settings.configured.is_on("follow-address"):  # a move outdates its entry
         defaults.append(f"--listen-peer-urls={peer}://{everywhere}:{peer_port}")
         defaults.append(f"--initial-advertise-peer-urls={settings.url(peer, peer_port)}")
     defaults.append("--watch-progress-notify-interval=5s")  # kube-apiserver's watch caches need this
