@@ -18,7 +18,6 @@ K3S_WATCH_S = 30
 SETTLE_TIMEOUT_S = 90
 _BALLAST_BYTES = 1 << 20
 _BALLAST_KEYS = 3  # a snapshot then occupies a slow uplink for 13 s
-_SHORT_HISTORY_AFTER_S = 540
 
 
 def status_errors(site: Site, machine: SystemdMachine) -> list[str]:
@@ -30,13 +29,10 @@ def status_errors(site: Site, machine: SystemdMachine) -> list[str]:
 
 def false_alarms(site: Site) -> list[str]:
     """Return what ``status`` reports about a site that works."""
-    # With a snapshot each minute, retention soon makes the default history of two days impossible.
-    is_history_short = site.has_k3s and time.time() - site.started_s > _SHORT_HISTORY_AFTER_S
     return [
         f"{machine.name}: the site works, but `status` fails: {line}"
         for machine in site.servers
         for line in status_errors(site, machine)
-        if not (is_history_short and "--snapshot-history" in line)
     ]
 
 

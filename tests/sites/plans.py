@@ -31,7 +31,7 @@ CONDITIONS = {
     "old-data": ("no", "small", "long-history", "large-object"),  # in the SQLite of a k3s that ran before
     "uplink": ("fast", "slow", "outages"),
     "proxy": ("no", "yes"),
-    "tmp": ("writable", "full"),
+    "tmp": ("writable", "read-only", "full"),
     "mistake": ("no", "typo-at-first", "typo-later", "share-not-mounted"),
     "fault": ("no", "k3s-crashes", "backups-damaged", "backups-deleted", "destination-lost"),
 }
@@ -66,7 +66,11 @@ RULES = (
     Rule({"mistake": ["share-not-mounted"]}, {"servers": ["3"]}),  # a first server cannot know that it is a share
     # Only the release under test has to cope with these during its installation.
     Rule(
-        {"mistake": ["share-not-mounted", "typo-at-first"], "old-data": ["long-history", "large-object"]},
+        {
+            "mistake": ["share-not-mounted", "typo-at-first"],
+            "old-data": ["long-history", "large-object"],
+            "tmp": ["read-only"],
+        },
         {"installed-by": ["this"]},
     ),
     Rule({"method": ["config-file"]}, {"old-data": ["no"]}),  # a migration refuses that option

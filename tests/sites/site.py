@@ -33,10 +33,11 @@ CLIENT_FILES = "--cacert /etc/dqlite-py/ca.crt --cert /etc/dqlite-py/client.crt 
 _SHARE = "/srv/nas"
 _SHARE_BYTES = 1 << 30
 _COMMAND_TIMEOUT_S = 570  # less than the harness's own limit, so that the output is kept
-# If they were read-only instead, systemd 252 would start no unit with PrivateTmp=.
-_FULL_TMP = """for one in /tmp /var/tmp; do
-    cd $one && mount -t tmpfs -o size=1m full $one && cp -a . $one && ! cat /dev/zero >$one/filler || exit
-done"""
+_TMP_COMMANDS = {
+    "writable": ":",
+    "read-only": "mount --bind $one $one && mount -o remount,bind,ro $one",
+    "full": "cd $one && mount -t tmpfs -o size=1m full $one && cp -a . $one && ! cat /dev/zero >$one/filler",
+}
 # The spare machine stands for new hardware after the loss of the site, so it must not reach the servers.
 _ISOLATION = f"""nft 'table inet apart {{ chain out {{ type filter hook output priority 0;
     oifname lo accept; ip daddr {{ {GATEWAY}, 192.0.2.0/24 }} accept; reject; }}; }}'"""
@@ -81,7 +82,6 @@ class Site:
         self.share = self.folder / "share"
         self.release = lab.releases[self.row["installed-by"]]
         self.has_k3s = self.row["k3s"] == "yes"
-        self.started_s = time.time()
 
     def __enter__(self) -> Site:
         count = int(self.row["servers"])
@@ -112,8 +112,7 @@ class Site:
         self.release.select(machine)
         if self.has_k3s:
             provide_k3s(machine, self.lab.k3s)
-        if self.row["tmp"] == "full":
-            machine.check_output(_FULL_TMP)
+        machine.check_output(f"for one in /tmp /var/tmp; do {_TMP_COMMANDS[self.row['tmp']]} || exit; done")
 
     def mount_share(self, machine: SystemdMachine) -> None:
         point = settings.MOUNT_POINT

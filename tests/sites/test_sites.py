@@ -18,7 +18,7 @@ from tests.sites.story import STEPS
 
 pytestmark = [pytest.mark.process, pytest.mark.requires(*SITES)]
 
-WEAK_LINK = "destination=bucket encryption=yes retention=1 uplink=slow proxy=yes tmp=full"
+WEAK_LINK = "destination=bucket encryption=yes retention=1 uplink=slow proxy=yes tmp=read-only"
 # The options with which a site of 0.6.0 fails, and what the checks then report.
 DEFECTS_OF_0_6 = {
     "uplink=slow destination=bucket": r"no snapshot has reached s3://",
