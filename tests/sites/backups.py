@@ -179,8 +179,8 @@ def _saved_items(site: Site, files: Mapping[str, bytes]) -> str:
     spare, first = site.spare, site.servers[0]
     flags = {name: value for name, value in site.flags().items() if not name.startswith("snapshot-")}
     if any(name.endswith(".age") for name in files):
-        shutil.copy(site.lab.identity, spare.path / "root/key.txt")
-        flags["restore-identity"] = "/root/key.txt"
+        shutil.copy(site.lab.identity, spare.path / "mnt/key.txt")
+        flags["restore-identity"] = "/mnt/key.txt"
     if not site.has_k3s:
         return flag_words(flags)
     for name in (CONFIG[1:], K3S_FILE):

@@ -15,10 +15,10 @@ from tests.sites.site import Site
 
 _CONFIG = """\
 [defaults]
-collections_path = /root/collections
+collections_path = ~/collections
 host_key_checking = false
 interpreter_python = /usr/local/bin/python3
-private_key_file = /root/key
+private_key_file = ~/key
 timeout = 60
 [ssh_connection]
 pipelining = true
@@ -40,7 +40,7 @@ class WithAnsible(WithFlags):
         self._home = control.path / "root"
         control.boot()
         control.link_program()
-        control.check_output("ssh-keygen -q -t ed25519 -N '' -f /root/key")
+        control.check_output("ssh-keygen -q -t ed25519 -N '' -f ~root/key")
         shutil.copytree(
             release.directory / "deploy/ansible", self._home / "collections/ansible_collections/dqlite_py/k3s"
         )
@@ -50,7 +50,7 @@ class WithAnsible(WithFlags):
         for machine in site.servers:
             (machine.path / UNITS / "ssh.service").write_text(_SSH_SERVER)
             machine.check_output(WRITABLE_USR)
-            machine.check_output("mkdir /root/.ssh /etc/dropbear && echo /bin/bash >/etc/shells && systemctl start ssh")
+            machine.check_output("mkdir ~root/.ssh /etc/dropbear && echo /bin/bash >/etc/shells && systemctl start ssh")
             shutil.copy(self._home / "key.pub", machine.path / "root/.ssh/authorized_keys")
 
     def install(self, count: int = 3) -> None:
@@ -81,8 +81,8 @@ class WithAnsible(WithFlags):
         site = self.site
         variables = {
             "ansible_user": "root",
-            "dqlite_py_package": f"/root/{self._package}",
-            "dqlite_py_k3s_installer": "/root/k3s-install.sh",
+            "dqlite_py_package": f"{{{{ inventory_dir }}}}/{self._package}",
+            "dqlite_py_k3s_installer": "{{ inventory_dir }}/k3s-install.sh",
             "dqlite_py_flags": dict.fromkeys(self._removed_flags) | self.flags(),
             "dqlite_py_k3s_config": settings.k3s_settings(site.row, has_typo=self.has_typo),
             "dqlite_py_environment": self.variables(),

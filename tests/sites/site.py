@@ -151,8 +151,8 @@ class Site:
 
 def call(machine: SystemdMachine, verb: str, request: Mapping[str, object]) -> dict[str, Any]:
     """Call etcd's API on a machine's member. A failure is a response with the field "error"."""
-    (machine.path / "root/request.json").write_text(json.dumps(request))
-    done = machine.run(f"{CURL} {CLIENT_FILES} https://localhost:2379/v3/kv/{verb} --data-binary @/root/request.json")
+    (machine.path / "mnt/request.json").write_text(json.dumps(request))
+    done = machine.run(f"{CURL} {CLIENT_FILES} https://localhost:2379/v3/kv/{verb} --data-binary @/mnt/request.json")
     return json.loads(done.stdout) if done.returncode == 0 else {"error": done.stderr.strip()}
 
 
