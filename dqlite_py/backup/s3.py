@@ -56,17 +56,22 @@ def split_url(path: str) -> tuple[str, str]:
 
 
 @contextmanager
-def open_upload(path: str, tick: Callable[[], None], expected_bytes: int) -> Iterator[Callable[[bytes], None]]:
+def open_upload(
+    path: str, tick: Callable[[], None], expected_bytes: int, *, is_revocable: bool
+) -> Iterator[Callable[[bytes], None]]:
     """Yield a function that appends to an object, which appears atomically when the block ends.
 
     ``expected_bytes`` selects the size of the parts; the object can always have 48 GiB. ``tick`` is
     called while a request is running, and may raise to cancel. If it or the block raises, the
     uploaded parts are discarded.
+
+    A single PUT can still arrive after its failure, from the buffers of the network. With
+    ``is_revocable``, even a small object is a multipart upload, which cannot appear after its abort.
     """
     upload = _Upload(path, tick, max(_PART_BYTES, expected_bytes // _PLANNED_PARTS))
     try:
         yield upload.write
-        upload.complete()
+        upload.complete(is_revocable=is_revocable)
     except BaseException as error:
         try:
             upload.abort()
@@ -209,9 +214,9 @@ class _Upload:
                 self._send_part()
             rest = rest[self._buffer.write(rest[: self._part_bytes - self._buffer.tell()]) :]
 
-    def complete(self) -> None:
+    def complete(self, *, is_revocable: bool) -> None:
         """Send the remaining data and make the object visible."""
-        if not self._upload_id:
+        if not (self._upload_id or is_revocable):
             self._result(_in_thread(partial(_request, "put_object", self._path, self._take_body())))
             return
         self._send_part()

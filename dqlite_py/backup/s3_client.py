@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -274,5 +275,10 @@ def _status_and_code(error: Any) -> tuple[int | None, str | None]:
 
 
 def _one_line(error: Exception) -> str:
-    # botocore's own count of retries is always 0.
-    return " ".join(str(error).split()).replace(" (reached max retries: 0)", "")
+    """Return the error's text without the login of a proxy, which botocore hides only in a well-formed URL."""
+    text = str(error).replace(" (reached max retries: 0)", "")  # botocore's own count is always 0
+    for name, url in list(os.environ.items()):
+        if name.lower().endswith("_proxy") and (login := re.sub(r"^\w+://", "", url.rpartition("@")[0])):
+            parsed_as_host = re.split(r"[/?#]", login)[0]
+            text = text.replace(login, "***").replace(parsed_as_host or login, "***")
+    return " ".join(text.split())

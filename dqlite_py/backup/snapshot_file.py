@@ -176,9 +176,10 @@ def store_snapshot_stream(
 
     # A new snapshot gets its sidecar first, because retention cannot delete one without it.
     # A replaced snapshot keeps its old sidecar for as long as it may still survive a failure.
+    # After a failure, a new snapshot must not appear once its sidecar has been removed.
     is_new = bool(recipients) and not storage.exists(path)
     with ExitStack() as on_failure:
-        with storage.open_atomic_writer(path, read_back, tick, expected_bytes) as write_stored:
+        with storage.open_atomic_writer(path, read_back, tick, expected_bytes, is_revocable=is_new) as write_stored:
             chunks = _inspected(path, _with_ticks(source_chunks, tick), stream)
             if recipients:
                 encryption.encrypt(chunks, lambda data: write_stored(stored.add(data)), recipients)

@@ -343,13 +343,15 @@ def open_atomic_writer(
     verify: Callable[[str], None] = lambda _: None,
     tick: Callable[[], None] = lambda: None,
     expected_bytes: int = 0,
+    *,
+    is_revocable: bool = False,
 ) -> Iterator[WriteFunction]:
     """Yield a function that appends to a new file, which replaces ``path`` when the block ends.
 
     The file is then complete and durable. If the block raises, ``path`` is left as it was.
     ``verify`` receives the path of the temporary file before the rename. It is not called for a
-    bucket, where the service verifies a checksum of each request. For ``tick`` and
-    ``expected_bytes``, see ``s3.open_upload``.
+    bucket, where the service verifies a checksum of each request. For the other parameters,
+    see ``s3.open_upload``.
     """
     require_supported_location(path)
     written_bytes = 0
@@ -365,7 +367,10 @@ def open_atomic_writer(
         written_bytes += len(data)
         record_progress()
 
-    upload = s3.open_upload(path, record_progress, expected_bytes) if s3.is_s3_url(path) else _replacing(path, verify)
+    if s3.is_s3_url(path):
+        upload = s3.open_upload(path, record_progress, expected_bytes, is_revocable=is_revocable)
+    else:
+        upload = _replacing(path, verify)
     with translate_os_errors(f"cannot write {path}"), upload as append:
         yield write
 

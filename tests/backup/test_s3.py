@@ -18,6 +18,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pyrage
@@ -207,6 +208,31 @@ def test_a_cancelled_upload_does_not_wait_for_its_request(proxy: FaultInjectingP
     released.set()
 
 
+def test_a_cancelled_snapshot_does_not_arrive_after_its_sidecar_was_removed(
+    proxy: FaultInjectingProxy, place: str, tmp_path: Path
+) -> None:
+    held: list[threading.Thread] = []
+    released = threading.Event()
+
+    def hold(request: str) -> str:
+        if request.startswith("PUT") and ".json" not in request:
+            held.append(threading.current_thread())
+            released.wait(60)
+            return "lost-response"  # the request arrives, and its handler then ends
+        return ""
+
+    def tick() -> None:
+        if held:
+            raise Crash
+
+    proxy.choose_fault = hold
+    with pytest.raises(Crash):
+        snapshot_file.write_snapshot(f"{place}/a.zip.age", ORIGIN, [keyspace(tmp_path / "etcd")], tick, new_key()[0])
+    released.set()
+    held[0].join(60)
+    assert storage.list_files(place) == []
+
+
 def test_the_parts_of_a_huge_object_are_larger(proxy: FaultInjectingProxy, place: str) -> None:
     with storage.open_atomic_writer(f"{place}/a", expected_bytes=100 << 30) as write:
         write(bytes((100 << 30) // 10_000))
@@ -361,6 +387,19 @@ def test_a_bucket_is_addressed_by_host_name_with_the_documented_file(
     storage.store_bytes(f"{place}/a", [content])
     assert storage.read_bytes(f"{place}/a") == content
     assert {urlsplit(request.split()[1]).netloc for request in proxy.requests} == {f"{BUCKET}.{DOMAIN}"}
+
+
+@pytest.mark.parametrize("login", ["socks5://bob:hunter2", "HTTP://bob:hunter2", "http://bob:hunt#er2", "bob:hunt/er2"])
+def test_an_error_hides_the_password_of_a_malformed_proxy(
+    proxy: FaultInjectingProxy, place: str, monkeypatch: pytest.MonkeyPatch, login: str
+) -> None:
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    use_http_proxy(monkeypatch, f"{login}@{HOST}:{next(free_ports())}", proxy.url)
+    # A malformed URL may be taken for another host, which must not be looked up.
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=socket.gaierror))
+    with pytest.raises(SnapshotRefused) as refused:
+        storage.list_files(place)
+    assert not re.search("hunt|er2", refused.value.reason)
 
 
 def test_only_requests_to_s3_use_the_proxy_of_the_environment(
