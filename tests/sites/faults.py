@@ -9,13 +9,13 @@ from contextlib import contextmanager
 from harness.processes import eventually
 from harness.systemd.machine import SystemdMachine
 from tests.sites import retention, settings
-from tests.sites.backups import Observer, becomes_empty, copy_of
+from tests.sites.backups import becomes_empty, copy_of
 from tests.sites.checks import SETTLE_TIMEOUT_S, false_alarms, status_errors
 from tests.sites.site import Finding, Site
 from tests.sites.stores import Store
 
 _SAMPLES = 4
-_DAMAGE_TIMEOUT_S = 40  # the next snapshot ends the fault
+_DAMAGE_TIMEOUT_S = 150  # a server may have to download the snapshots through a slow uplink
 _DAMAGE_ATTEMPTS = 3
 _BACKUP_TIMEOUT_S = 360  # the longest delay of a retry, and the schedule
 
@@ -54,7 +54,7 @@ def delete_backups(site: Site) -> None:
 
 
 def _spoil_snapshots(site: Site, adjective: str, spoil: Callable[[Store, str, bytes], None]) -> None:
-    """Leave one destination without a good snapshot. A server that saves a new one at once need not report that."""
+    """Leave one destination without a good snapshot. A server that always saves a new one need not report that."""
     machine, store = site.servers[0], site.current_stores()[-(site.plan.seed % 2) * (site.row["mirror"] == "bucket")]
 
     def snapshot_names() -> set[str]:
@@ -64,21 +64,18 @@ def _spoil_snapshots(site: Site, adjective: str, spoil: Callable[[Store, str, by
     def silence() -> list[str]:
         return [] if status_errors(site, machine) else [f"all snapshots in {store.label} are {adjective}"]
 
+    _require_recovery(site, SETTLE_TIMEOUT_S)
+    spoiled: set[str] = set()
     for _ in range(_DAMAGE_ATTEMPTS):
-        observer = Observer(site)
-        if problems := observer.await_snapshots(time.time()) or observer.wrong_retention():
-            raise Finding(*problems)
-        _require_recovery(site, SETTLE_TIMEOUT_S)
-        spoiled, files = snapshot_names(), copy_of(store)
-        site.note(f"these files in {store.label} are now {adjective}: {sorted(spoiled)}")
-        for name in spoiled & files.keys():
+        files = copy_of(store)
+        for name in (snapshot_names() & files.keys()) - spoiled:
+            site.note(f"{name} in {store.label} is now {adjective}")
             spoil(store, name, files[name])
+            spoiled.add(name)
         if not (problems := becomes_empty(silence, _DAMAGE_TIMEOUT_S)):
             return
         if snapshot_names() <= spoiled:
             raise Finding(f"{problems[0]}, but `status` exits with 0")
-        for name in spoiled & snapshot_names() & files.keys():
-            store.write(name, files[name])
 
 
 def lose_destination(site: Site) -> None:

@@ -37,7 +37,7 @@ class WithFlags:
     def __init__(self, site: Site) -> None:
         self.site = site
         self.has_typo = False
-        self.extra_flags: dict[str, str] = {}  # those that a refusal has advised
+        self.extra_flags: dict[str, str] = {}  # those that are no options, such as the advice of a refusal
         self.invocations: dict[str, str] = {}  # of each machine's k3s, when its last command had succeeded
         self.output = ""  # of the last command
         self.may_inherit = site.row["installed-by"] != "0.5.0"

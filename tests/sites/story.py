@@ -143,5 +143,10 @@ class Story:
         self._checker.check()
 
     def _fault(self) -> None:
-        if (name := self._site.row["fault"]) != "no":
+        name, operator = self._site.row["fault"], self._operator
+        if name.startswith("backups-"):  # the next snapshot would end the fault
+            before = operator.flags()
+            operator.extra_flags["snapshot-schedule"] = "@yearly"
+            operator.change(before)
+        if name != "no":
             faults.FAULTS[name](self._site)
