@@ -69,7 +69,8 @@ class VirtualUnit:
     def _phase(self) -> tuple[str, int, float]:
         start_s = 0.0
         for restarts, life_s in enumerate(self._lives_s):
-            for state, end_s in (("activating", 3), ("active", 3 + life_s), ("auto-restart", 8 + life_s)):
+            ends_s = {"activating": 3, "active": 3 + life_s, "deactivating": 4 + life_s, "auto-restart": 8 + life_s}
+            for state, end_s in ends_s.items():
                 if self.now_s < start_s + end_s:
                     return state, restarts, start_s + 3
             start_s += 8 + life_s

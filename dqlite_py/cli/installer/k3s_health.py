@@ -38,7 +38,7 @@ class Observation(NamedTuple):
     @property
     def is_crashing(self) -> bool:
         """Whether k3s has exited, and has not run since."""
-        has_exited = self.state == "restarting" or (self.restarts > 0 and self.state in ("activating", "active"))
+        has_exited = self.state == "restarting" or (self.restarts > 0 and self.state != "inactive")
         return self.state == "failed" or (has_exited and not self.runs)
 
 
