@@ -8,8 +8,10 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from dqlite_py.backup import retention, storage
+from dqlite_py.backup.encryption import KeyRequired
 from dqlite_py.backup.inventory import BackupInventory, Timeline, UnreadableSnapshot
 from dqlite_py.backup.segments import ArchiveSegment
+from dqlite_py.backup.snapshot_file import ForeignZipFile
 
 _SHORT_HISTORY_SHARE: Final = 0.25  # of the expected length
 _TOLERATED_SHORTFALL_S: Final = 600.0
@@ -88,7 +90,7 @@ def classify_damage(
             found.append((reason, is_newest, snapshot.file.unix_s))
     private_times = [one.file.unix_s for one in inventory.unreadable if _is_private(one)]
     for one in inventory.unreadable:
-        if not _is_private(one) and (retention.is_automatic(one.file) or one.file.unix_s >= _EARLIEST_NAME_UNIX_S):
+        if not (_is_private(one) or _is_foreign(one, inventory)):
             is_newest = base is None or one.file.unix_s >= base.file.unix_s
             found.append((one.error.reason, is_newest, one.file.unix_s))
     found += [(damage[s.name], s.last_index > reached, s.written_unix_s) for s in timeline.segments if s.name in damage]
@@ -104,6 +106,15 @@ def classify_damage(
 def _is_private(snapshot: UnreadableSnapshot) -> bool:
     """Whether another user has saved the snapshot by hand. The server cannot read it, and assumes that it is intact."""
     return storage.is_denied(snapshot.error) and not retention.is_automatic(snapshot.file)
+
+
+def _is_foreign(snapshot: UnreadableSnapshot, inventory: BackupInventory) -> bool:
+    """Whether another program may have written the file, so that it neither counts as a backup nor as damage."""
+    file, error = snapshot
+    sidecar = file.name + storage.SIDECAR_SUFFIX
+    lacks_sidecar = isinstance(error, KeyRequired) and all(name != sidecar for name, _ in inventory.other_files)
+    is_unlike_ours = lacks_sidecar or isinstance(error, ForeignZipFile) or file.unix_s < _EARLIEST_NAME_UNIX_S
+    return is_unlike_ours and not retention.is_automatic(file)
 
 
 def _time_in_name(name: str) -> int:

@@ -86,6 +86,10 @@ class SnapshotSummary:
         return cls(manifest.origin, manifest.revision, names, is_encrypted)
 
 
+class ForeignZipFile(SnapshotRefused):
+    """A ZIP file has no manifest, such as a compressed snapshot of k3s's embedded etcd."""
+
+
 class _Encrypted(KeyRequired):
     """The error for an encrypted snapshot that was opened without a private key.
 
@@ -603,9 +607,9 @@ class SnapshotFileReader:
             try:
                 entry = self._file.getinfo(MANIFEST_NAME)
             except KeyError:
-                raise self._refused(
-                    "it has no manifest.json, so it is not a snapshot; if it is a compressed etcd "
-                    "snapshot from k3s, convert it with `dqlite-py import etcd`"
+                raise ForeignZipFile(
+                    reason=f"cannot use {self.path}: it has no manifest.json, so it is not a snapshot; if it is a "
+                    "compressed etcd snapshot from k3s, convert it with `dqlite-py import etcd`"
                 ) from None
             if entry.file_size > _MANIFEST_BYTES_MAX:
                 raise self._refused(f"its manifest is larger than {_MANIFEST_BYTES_MAX >> 20} MiB")

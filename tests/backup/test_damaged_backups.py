@@ -10,6 +10,7 @@ from dataclasses import replace
 from hashlib import md5
 from pathlib import Path
 from random import Random
+from zipfile import ZipFile
 
 import pytest
 
@@ -176,6 +177,25 @@ def test_a_snapshot_that_root_saved_by_hand_is_trusted(tmp_path: Path, monkeypat
 
     monkeypatch.setattr(storage, "open_file", deny)
     site.run(script, 15)
+
+
+def test_the_files_of_other_programs_are_no_damage_and_hide_none(tmp_path: Path) -> None:
+    site = Site(tmp_path, encrypts=True)
+
+    async def script() -> None:
+        await site.write(1)
+        with ZipFile(site.place / f"etcd-snapshot-n2-{int(site.member.now_s())}.zip", "w") as file:
+            file.writestr("etcd-snapshot", b"bolt")
+        site.save("encrypted-by-hand", "").with_suffix(".age.json").unlink()
+        assert await site.verdict() == AuditResult()
+        flip(site.changes()[-1])
+        assert site.changes()[-1].name in (await site.verdict()).restore_error
+        manual = site.save("on-demand", "")
+        assert not (await site.verdict()).restore_error
+        os.truncate(manual.with_suffix(".age.json"), 10)
+        assert "(and 1 more)" in (await site.verdict()).restore_error
+
+    site.run(script, 20)
 
 
 def test_an_unchanged_directory_is_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
