@@ -19,6 +19,7 @@ from dqlite_py.errors import StartRefused
 from harness import REPOSITORY
 from harness.systemd.k3s import CONFIG
 from harness.systemd.machine import INSTALL, UNITS, SystemdMachine, booted
+from tests.backup.destination_model import new_key
 from tests.install.roots import SYSTEMD_MACHINES
 from tests.install.sandbox_paths import LONE
 from tests.install.services import insert, refusal, rows
@@ -188,10 +189,11 @@ def test_the_proxy_is_stored_only_for_a_bucket_and_not_by_a_package_upgrade() ->
         for situation in (
             Situation(BUCKET, environment=proxy),
             Situation("--cluster-init", environment=proxy),
+            Situation(BUCKET, environment={"no_proxy": "localhost"}),
             Situation("", Command.UPGRADE, installed_address="10.0.0.2", service=member(BUCKET), environment=proxy),
         )
     ]
-    assert stored == [proxy, {}, {}]
+    assert stored == [proxy, {}, {}, {}]
 
 
 def test_another_build_of_the_same_version_is_noticed(tmp_path: Path) -> None:
@@ -243,6 +245,20 @@ def test_a_destination_is_probed_as_the_service_and_its_warning_is_in_the_report
     words = "--snapshot-schedule @yearly --snapshot-dir s3://backups/edge -o json"
     done = machine.check_output(f"HOME=/mnt/admin AWS_ENDPOINT_URL=http://127.0.0.1:9 dqlite-py service set {words}")
     assert [text for text in json.loads(done)["warnings"] if "--snapshot-dir" in text and "credentials" in text]
+
+
+@pytest.mark.process
+@pytest.mark.long
+def test_an_upgrade_gives_the_sidecar_of_an_earlier_first_snapshot_to_the_service(machine: SystemdMachine) -> None:
+    recipient = ",".join(new_key()[0])
+    machine.install_successfully(f"{LONE} --snapshot-schedule @yearly --snapshot-dir /mnt/backup")
+    machine.check_output(f"""dqlite-py snapshot save --name scheduled --dir /mnt/backup --recipient {recipient}
+        cd /mnt/backup && chown dqlite-py: *.age && touch /mnt/of-root
+        ln -s /mnt/of-root scheduled-a-1.zip.age.json && ln /mnt/of-root scheduled-b-1.zip.age.json
+        install -o dqlite-py /dev/null scheduled-a-1.zip.age && install -o dqlite-py /dev/null scheduled-b-1.zip.age""")
+    machine.check_output("dqlite-py service upgrade && rm /mnt/backup/scheduled-[ab]-* && dqlite-py status")
+    assert machine.check_output("stat -c %U /mnt/backup/*.json /mnt/of-root").split() == ["dqlite-py", "root"]
+    assert not json.loads(machine.check_output("dqlite-py service install -o json"))["changed"]
 
 
 @pytest.mark.process

@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.installer import as_service
-from dqlite_py.cli.installer.credentials import store_variables
+from dqlite_py.cli.installer.credentials import environment_steps, store_variables
 from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.layout import Layout, Program
-from dqlite_py.cli.installer.report import reporting
+from dqlite_py.cli.installer.report import current_report, reporting
 from dqlite_py.cli.installer.settings import read_variables, resolve
+from dqlite_py.cli.installer.steps import carry_out
 from harness.ports import free_ports
 from tests.install.situations import TOKEN
 
@@ -55,9 +56,12 @@ def test_a_restore_uses_the_proxy_only_if_it_leads_to_the_bucket(
     layout, closed_url = Layout(), f"http://127.0.0.1:{next(free_ports())}"
     endpoint, proxy = (closed_url, working_url) if is_needed else (working_url, closed_url)
     variables = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_ENDPOINT_URL": endpoint}
-    store_variables(layout.environment_file, {**variables, "HTTP_PROXY": proxy})
+    variables["AWS_EC2_METADATA_DISABLED"] = "true"
+    store_variables(layout.environment_file, variables)
     layout.token_file.write_text(TOKEN)
     words = ("--cluster-init", "--listen-client-urls=http://127.0.0.1:2379", "--restore=s3://backups/edge/a-1.zip")
     with reporting(as_json=False, is_dry_run=False):
-        as_service.check_settings(resolve(layout, Flags(words), "127.0.0.1"), Program(Path(sys.prefix)), {})
+        carry_out(environment_steps(resolve(layout, Flags(words)), {"HTTP_PROXY": proxy}), is_dry_run=False)
+        as_service.check_settings(resolve(layout, Flags(words), "127.0.0.1"), Program(Path(sys.prefix)), variables)
+        assert bool(current_report().changes) == is_needed
     assert ("HTTP_PROXY" in read_variables(layout)) == is_needed

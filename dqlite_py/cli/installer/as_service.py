@@ -5,10 +5,14 @@ from __future__ import annotations
 import os
 import pwd
 from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from stat import S_ISREG
 
 from dqlite_py.cli.installer.credentials import store_variables
 from dqlite_py.cli.installer.installed import installed_settings, usable_unit
 from dqlite_py.cli.installer.layout import Layout, Program, has_systemd
+from dqlite_py.cli.installer.report import current_report
 from dqlite_py.cli.installer.settings import PREFIXES, Settings, read_variables
 from dqlite_py.cli.installer.steps import Step, capture, warn
 from dqlite_py.cli.service_unit import default_environment
@@ -28,6 +32,9 @@ def check_settings(settings: Settings, program: Program, earlier_variables: Mapp
     is_new = not earlier.items() <= settings.variables.items()
     if warnings and is_new and len(fewer := _run(layout, words, earlier)) < len(warnings):
         store_variables(layout.environment_file, earlier)
+        if read_variables(layout) == earlier_variables:  # a repetition in such a shell has changed nothing
+            report = current_report()
+            report.changes = [text for text in report.changes if not text.endswith(f" in {layout.environment_file}")]
         warnings = [*fewer, "the service does not use the given HTTP proxy, which does not lead to the bucket"]
     for text in warnings:
         warn(text)
@@ -43,6 +50,34 @@ def first_snapshot(layout: Layout, program: Program) -> Step:
             warn(f"cannot save a first snapshot: {getattr(error, 'reason', error)}. See `dqlite-py status`")
 
     return Step("save a first snapshot", apply)
+
+
+def hand_over_sidecars(settings: Settings) -> Step:
+    """Return the step that lets the service read the sidecar of an encrypted first snapshot of 0.6.0.
+
+    That release left it to root, so the server could neither check nor expire the snapshot.
+    """
+
+    def apply() -> None:
+        owner = settings.layout.state.stat()
+        for path in _sidecars_of_root(settings):
+            # The service's user controls the directory, and must not gain another file through a link.
+            with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+                if os.fstat(file.fileno()).st_nlink == 1:
+                    os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
+
+    text = f"give the sidecar of the first snapshot to {settings.layout.name}"
+    return Step(text, apply, is_needed=lambda: bool(_sidecars_of_root(settings)))
+
+
+def _sidecars_of_root(settings: Settings) -> list[Path]:
+    state, found = settings.layout.state, []
+    with suppress(OSError):  # the destination is unavailable, or a file has just expired
+        for path in (state / settings.backup_directory).glob("scheduled-*.zip.age.json"):
+            own, snapshot = path.lstat(), path.with_suffix("").lstat()
+            if S_ISREG(own.st_mode) and own.st_nlink == 1 and own.st_uid == 0 != snapshot.st_uid == state.stat().st_uid:
+                found.append(path)
+    return found
 
 
 def _save(settings: Settings, program: Program) -> None:

@@ -106,7 +106,9 @@ def _variables(facts: Facts, settings: Settings, translation: Translation) -> di
         return {}
     given = s3_variables(facts.host.environment)
     proxy = s3_variables(given, PROXY_VARIABLES)
-    if facts.command is Command.UPGRADE:  # that proxy is the package manager's
+    has_proxy = s3_variables({**settings.variables, **proxy}, "(?i:https?_proxy)") or migration_of(facts)
+    # An upgrade's proxy is the package manager's, and NO_PROXY alone would restart the service for nothing.
+    if facts.command is Command.UPGRADE or not has_proxy:
         given = {name: value for name, value in given.items() if name not in proxy}
     else:  # a stored variable in lowercase would outrank a given one in uppercase
         given = {name.swapcase(): "" for name in proxy if name.swapcase() in settings.variables} | given

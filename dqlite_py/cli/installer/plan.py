@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from dqlite_py.cli.installer import credentials, k3s_migration, k3s_script, k3s_setup, restore, unit_steps, units
-from dqlite_py.cli.installer.as_service import check_settings
+from dqlite_py.cli.installer.as_service import check_settings, hand_over_sidecars
 from dqlite_py.cli.installer.choices import Activation, Choices, choose
 from dqlite_py.cli.installer.dependencies import install_extra, missing_extras
 from dqlite_py.cli.installer.etcd_settings import s3_ca_file
@@ -122,6 +122,8 @@ def _preparation(facts: Facts, choices: Choices, copy_steps: list[Step]) -> Iter
             lambda: prepare_paths(server_paths(settings), layout.name, is_upgrade=is_upgrade),
             is_change=False,
         )
+    if facts.service.has_data:
+        yield hand_over_sidecars(settings)
     yield Step(
         "check the settings with `dqlite-py server --check-config`",
         partial(check_settings, settings, program, facts.settings.variables),
