@@ -94,7 +94,7 @@ def test_settings_change_on_one_machine_at_a_time_while_all_members_run(tmp_path
         assert "n3 is unreachable" in control.refusal("site", "--limit n1,n2")
         control.variables["dqlite_py_k3s_config"] = {"debug": True}
         assert "n3 is unreachable" in control.refusal("site", "--limit n1,n2")  # it writes none of k3s's files
-        control.run("site", "--limit n3")
+        assert "tls-san has left dqlite_py_flags" in control.run("site", "--limit n3").output
         assert "--strict-reconfig-check=true" in flags(n1) - flags(n3)
 
         others = [invocation_id(n2), invocation_id(n3)]

@@ -16,6 +16,7 @@ MEMBER_UNIT = "dqlite-py.service"
 SERVER_UNIT = "k3s.service"
 AGENT_UNIT = "k3s-agent.service"
 SETTINGS = Path("/etc/dqlite-py")
+FLAGS_RECORD = SETTINGS / "ansible-flags"  # the names of the saved flags that the inventory has or had
 IDENTITY = Path("/var/lib/dqlite-py/data/identity.json")
 K3S_SETTINGS = Path("/etc/rancher/k3s")
 K3S_DATA = Path("/var/lib/rancher/k3s/server")

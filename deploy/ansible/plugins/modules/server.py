@@ -62,6 +62,16 @@ def _apply(module: AnsibleModule, words: list[str]) -> dict[str, Any]:
     return preview if module.check_mode else _service(module, words)
 
 
+def _report_deleted_flags(module: AnsibleModule) -> None:
+    """A flag that has left the inventory stays in effect, which the operator may not expect."""
+    wanted, earlier = {*module.params["flags"]}, {*machine.read_text(machine.FLAGS_RECORD).split()}
+    names = (wanted | earlier) & {word[2:].partition("=")[0] for word in machine.saved_flags()}
+    for name in sorted(names - wanted):
+        module.warn(f"{name} has left dqlite_py_flags, but is still in effect. To remove it, set it to null there")
+    if names != earlier and not module.check_mode:
+        machine.FLAGS_RECORD.write_text("".join(f"{name}\n" for name in sorted(names)))
+
+
 def main() -> None:
     """Run the module."""
     module = AnsibleModule(ARGUMENTS, supports_check_mode=True)
@@ -84,6 +94,7 @@ def main() -> None:
         list(dict.fromkeys(item for result in results for item in result[key]))
         for key in ("changes", "restarts", "warnings")
     )
+    _report_deleted_flags(module)
     for warning in warnings:
         module.warn(warning)
     is_changed = any(result["changed"] for result in results)
