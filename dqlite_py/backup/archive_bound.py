@@ -59,14 +59,19 @@ def bounded_files(timeline: Timeline, deletable: Sequence[ListedSnapshot]) -> li
 
 
 def inherited_runs(inventory: BackupInventory, cluster_id: int, member_name: str) -> list[Expendable]:
-    """Return the runs that a member archived before its cluster was reset or restored, the oldest first."""
+    """Return the runs that a member archived before its cluster was reset or restored, the oldest first.
+
+    A timeline with later files is left out: it belongs to an original that still runs beside its restored copy.
+    """
     runs: list[Expendable] = []
-    seen = {cluster_id}
+    seen, current = {cluster_id}, inventory.timeline(cluster_id)
+    began_s = min((one.file.unix_s for one in current.snapshots), default=0)
     while (cluster_id := inventory.timeline(cluster_id).parent_and_branch_index[0]) and cluster_id not in seen:
         seen.add(cluster_id)
         timeline = inventory.timeline(cluster_id)
         own = [one for one in timeline.segments if one.is_compressed and one.member_name == member_name]
-        runs[:0] = expendables(replace(timeline, segments=own), [], is_forked=inventory.is_forked(cluster_id))
+        if all(one.written_unix_s <= began_s for one in own):
+            runs[:0] = expendables(replace(timeline, segments=own), [], is_forked=inventory.is_forked(cluster_id))
     return runs
 
 

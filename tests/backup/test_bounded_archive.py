@@ -133,6 +133,22 @@ def test_the_archive_of_an_earlier_timeline_counts_towards_the_size_limit(
     assert snapshots <= set(tmp_path.glob("*.zip"))
 
 
+def test_a_restored_copy_spares_the_archive_of_an_original_that_still_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archive_bound, "MAX_ARCHIVE_BYTES", 40_000)
+    site = Site(tmp_path)
+    site.write(6)
+    site.member.branch_origin = site.member.cluster_id, site.member.applied_index
+    last = max(segments_in(tmp_path), key=lambda one: one.written_unix_s)
+    later_name = last.name.replace(f"-{last.written_unix_s}.", f"-{last.written_unix_s + 3600}.")
+    (tmp_path / last.name).rename(tmp_path / later_name)  # the original writes it after the copy has started
+    original = set(segments_in(tmp_path))
+    site.member.cluster_id += 1
+    site.write(13)
+    assert original <= set(segments_in(tmp_path))
+
+
 def test_a_history_that_the_size_limit_cuts_short_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(archive_bound, "MAX_ARCHIVE_BYTES", 20_000)
     site = Site(tmp_path, history_s=600)
