@@ -77,7 +77,8 @@ def _check_restore(facts: Facts) -> None:
             reason=f"--restore would have no effect, because this member has data{origin}. Nothing was changed. To "
             f"roll its cluster back, run `dqlite-py service restore{option} {shlex.quote(given.value('restore'))}`. To "
             f"rebuild it, run `dqlite-py service uninstall{option} --data`, which also deletes its local backups, and "
-            "repeat this command. To keep the data, omit --restore"
+            "repeat this command. If this member saves its backups in that place, name an earlier snapshot there, "
+            "because the newest one has its present data. To keep the data, omit --restore"
         )
 
 
