@@ -27,6 +27,7 @@ SNAPSHOT_GRACE_S: Final = 120.0
 # If the uploading member dies near the end of a snapshot, a standby member starts from scratch.
 SNAPSHOT_GRACE_ATTEMPTS: Final = 3
 SLOW_SNAPSHOT_BYTES_PER_S: Final = 3 << 20
+SLOW_UPLOAD_BYTES_PER_S: Final = 256 << 10  # an upload that makes no progress fails by itself
 MAX_TEXT_LENGTH: Final = 1000
 REDACTED_ERROR: Final = "reason not shown"
 _PRIVATE_TEXTS: Final = (
@@ -68,7 +69,8 @@ def assess_backups_at(backups: BackupHealth, data_bytes: int, now_unix_s: float)
 
 def _assess(setting: str, health: DestinationHealth, data_bytes: int, now_unix_s: float) -> BackupDestination:
     delay_s = max(now_unix_s - health.snapshot_due_unix_s, 0) if health.snapshot_due_unix_s else 0
-    attempt_s = max(health.snapshot_duration_s, data_bytes / SLOW_SNAPSHOT_BYTES_PER_S)
+    bytes_per_s = SLOW_UPLOAD_BYTES_PER_S if "://" in health.location else SLOW_SNAPSHOT_BYTES_PER_S
+    attempt_s = max(health.snapshot_duration_s, data_bytes / bytes_per_s)
     lag_s = max(now_unix_s - health.archived_unix_s, 0) if health.archive_interval_s else 0
     return BackupDestination(
         setting=setting,

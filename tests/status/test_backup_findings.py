@@ -76,6 +76,11 @@ def test_the_first_snapshot_of_a_large_cluster_may_take_minutes() -> None:
     assert problems(health(snapshot_due_unix_s=NOW_S - 1800), data_bytes=1024 * MIB)
 
 
+def test_an_upload_at_one_megabit_a_second_is_not_overdue() -> None:
+    late = [health(location="s3://backups/edge", snapshot_due_unix_s=NOW_S - delay_s) for delay_s in (340, 900)]
+    assert [bool(problems(one, data_bytes=40 * MIB)) for one in late] == [False, True]
+
+
 def test_members_that_share_a_problem_share_a_line() -> None:
     members = [health(archived_unix_s=NOW_S - lag_s) for lag_s in (70, 90)]
     assert [
