@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 
 from ansible.module_utils.basic import AnsibleModule
@@ -10,7 +11,11 @@ from ansible_collections.dqlite_py.k3s.plugins.module_utils.machine import find_
 
 _FAULT_TOLERANT_VOTERS = 3
 _RETRY_INTERVAL_S = 2
-_HARMLESS_IN_0_5 = ("dqlite-py: note: ", "dqlite-py: members run different versions: ")
+# As for `--ok-to-stop`, failing backups are no obstacle. The upgrade may be their remedy.
+_HARMLESS_IN_0_5 = re.compile(
+    "dqlite-py: (note: |members run different versions: "
+    "|(a snapshot|snapshots|archiving changes) to |(old )?backups in )"
+)
 
 
 def wait_until_ok_to_stop(module: AnsibleModule, timeout_s: int, *, allow_downtime: bool) -> None:
@@ -42,4 +47,4 @@ def _find_obstacle(module: AnsibleModule, allow_downtime: bool) -> str:
     if not code:
         return ""
     lines = errors.splitlines() or [f"`dqlite-py status` exited with code {code}"]
-    return "\n".join(line for line in lines if not (is_old and line.startswith(_HARMLESS_IN_0_5)))
+    return "\n".join(line for line in lines if not (is_old and _HARMLESS_IN_0_5.match(line)))
