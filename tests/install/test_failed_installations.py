@@ -54,7 +54,7 @@ def test_a_join_that_fails_after_the_member_has_started_is_withdrawn(tmp_path: P
         eventually(lambda: first.run("dqlite-py leader move n2").returncode == 0, "n2 leads", 120.0, 1.0)
         insert(second, 1)
 
-        assert "has written nothing" in refusal(second, f"{INSTALL} {K3S} {JOIN}")
+        assert "k3s.service has stopped" in refusal(second, f"{INSTALL} {K3S} {JOIN}")
         second.reboot()
         assert ({*members(first)}, second.service_state()) == ({"n1"}, "inactive")
         insert(first, 2)

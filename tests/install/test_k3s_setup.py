@@ -108,7 +108,15 @@ def test_status_reports_a_k3s_that_uses_another_datastore(machine: SystemdMachin
     assert report() == (0, False)
     add_idle_k3s(machine)
     assert report() == (0, True)
-    assert "has written nothing" in refusal(machine, f"{INSTALL} {K3S}")
+    assert "k3s.service has stopped" in refusal(machine, f"{INSTALL} {K3S}")
+    assert report() == (0, True)
+    (machine.path / "local/k3s").write_text(
+        '#!/bin/sh\n[ "$1" = server ] && systemd-notify --ready && exec sleep 999\n'
+    )
+    (machine.path / "local/k3s").chmod(0o755)
+    unit = "[Service]\nType=notify\nNotifyAccess=all\nExecStart=/usr/local/bin/k3s server\n"
+    (machine.path / UNITS / "k3s.service").write_text(unit)
+    assert "has written nothing" in refusal(machine, f"systemctl daemon-reload && {INSTALL} {K3S}")
     assert report() == (0, False)
     machine.check_output(f"mkdir -p /{K3S_DATA}/db/etcd/member/wal")
     assert report() == (1, True)

@@ -213,9 +213,12 @@ def has_variables(path: Path, variables: Mapping[str, str]) -> bool:
 
 def store_variables(path: Path, variables: Mapping[str, str]) -> None:
     """Set variables in a unit's environment file, and keep its other lines. An empty value removes a variable."""
-    lines = [line for line in read_text(path).splitlines() if line.partition("=")[0].strip() not in variables]
     escaped = {name: re.sub(r'[\\"$`]', r"\\\g<0>", value) for name, value in sorted(variables.items()) if value}
-    lines += [f'{name}="{value}"' for name, value in escaped.items()]
+    new, lines = {name: f'{name}="{value}"' for name, value in escaped.items()}, []
+    for line in read_text(path).splitlines():  # a line keeps its place, because a change of the file causes a restart
+        name = line.partition("=")[0].strip()
+        lines += [new.pop(name)] if name in new else [] if name in variables else [line]
+    lines += new.values()
     write_file(path, "".join(f"{line}\n" for line in lines), 0o600)
 
 
