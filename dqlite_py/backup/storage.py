@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import wait
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from typing import IO, Final
 
@@ -367,6 +367,7 @@ def open_atomic_writer(
         written_bytes += len(data)
         record_progress()
 
+    upload: AbstractContextManager[WriteFunction]
     if s3.is_s3_url(path):
         upload = s3.open_upload(path, record_progress, expected_bytes, is_revocable=is_revocable)
     else:
