@@ -75,6 +75,8 @@ def set_up_logging(observing: ObservabilityConfig) -> None:
     for handler in handlers:
         handler.setFormatter(JsonFormatter() if observing.log_format == "json" else LineFormatter())
     logging.basicConfig(level=observing.log_level.upper(), handlers=handlers, force=True)
+    if logging.root.level > logging.DEBUG:  # botocore reports where it has found credentials
+        logging.getLogger("botocore").setLevel(max(logging.WARNING, logging.root.level))
     # asyncio's own debug lines are about the event loop, not about this server.
     logging.getLogger("asyncio").setLevel(max(logging.WARNING, logging.root.level))
 

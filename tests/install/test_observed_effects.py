@@ -233,6 +233,9 @@ def test_only_the_same_restore_can_be_repeated_also_after_other_changes(machine:
     machine.check_output("dqlite-py service set --max-txn-ops 99 && rm /mnt/1.zip")
     assert "/mnt/1.zip" in refusal(machine, f"{INSTALL} {LONE} --restore /mnt/2.zip")
     assert "nothing is restored" in machine.install_successfully(f"{LONE} --restore /mnt/1.zip")
+    record = machine.path / "etc/dqlite-py/service.json"  # earlier releases did not record the source
+    record.write_text(json.dumps({**json.loads(record.read_text()), "restored": []}))
+    assert "nothing is restored" in machine.install_successfully(f"{LONE} --restore /mnt/1.zip")
     assert rows(machine) == [1]
 
 

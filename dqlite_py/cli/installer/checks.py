@@ -71,7 +71,8 @@ def _check_restore(facts: Facts) -> None:
                 raise StartRefused(reason=f"--{name}: cannot read {path}")
         return
     given, earlier = facts.idle_restore_flags.only(SOURCE_FLAGS), facts.service.restored
-    if given.value("restore") and {*map(os.path.normpath, given)} != {*map(os.path.normpath, earlier)}:
+    is_other = {*map(os.path.normpath, given)} != {*map(os.path.normpath, earlier)}
+    if given.value("restore") and is_other and not facts.service.has_unknown_source:
         origin, option = f", which came from {shlex.join(earlier)}" if earlier else "", facts.settings.layout.option
         raise StartRefused(
             reason=f"--restore would have no effect, because this member has data{origin}. Nothing was changed. To "

@@ -65,6 +65,7 @@ class Service:
     was_removed_with_package: bool = False
     inherited_names: tuple[str, ...] = ()  # those of the inherited flags that this run keeps
     restored: Flags = field(default_factory=Flags)  # the flags that selected the backup from which its data came
+    has_unknown_source: bool = False  # it may come from a backup that an earlier release has forgotten
     own_k3s_names: tuple[str, ...] = ()  # the shared settings that the operator has or had in this machine's files
     k3s_secrets: tuple[str, ...] = field(default=(), repr=False)  # its own copies of k3s's tokens
 

@@ -63,6 +63,9 @@ def read_machine(command: Command, request: Request, program: Program, layout: L
     # An unattended upgrade must not make a move permanent, which may last only as long as an interface is down.
     settings = resolve(layout, saved, installed.installed_address(layout, with_moves=command is not Command.UPGRADE))
     service = replace(_read_service(settings, previous), inherited_names=tuple(map(name_of, kept)))
+    if request.flags.only("restore") and service.has_data and not service.restored:
+        is_restored = _unless_damaged("manifest", membership.has_parent_cluster, settings)
+        service = replace(service, has_unknown_source=bool(is_restored))
     k3s = _read_k3s(request, layout, service)
     return Facts(command, request, program, settings, _read_host(request, program, settings), service, k3s)
 

@@ -53,6 +53,18 @@ def own_member_id(settings: Settings) -> int:
     return read_identity(settings.data_directory).member_id
 
 
+def has_parent_cluster(settings: Settings) -> bool:
+    """Return whether the service's cluster began with a restore or a reset. Raises DqliteError."""
+    from dqlite_py.journal import manifest  # these need installed packages
+    from dqlite_py.replica.core import catalog
+    from dqlite_py.system.disk import OsDisk
+
+    found = manifest.load(OsDisk(), str(settings.data_directory))
+    return found is not None and bool(
+        (stored := catalog.decode(found.payload)).parent_cluster_id or stored.branch_index
+    )
+
+
 def recorded_dismissal(directory: Path) -> Dismissal | None:
     """Return why the member in a data directory stays stopped, if it does. A damaged record counts as none."""
     from dqlite_py.cluster.dismissal import DISMISSAL_FILE, Dismissal  # it needs installed packages
