@@ -34,7 +34,7 @@ def crash_k3s(site: Site) -> None:
     machine = site.servers[-1]
     typo = machine.path / "etc/rancher/k3s/config.yaml.d/typo.yaml"
     typo.write_text(f"kube-scheduler-arg: [{settings.MISTYPED_FLAG}=true]\n")
-    site.run(machine, "systemctl restart --no-block k3s")
+    site.run(machine, "systemctl restart k3s")  # it resets the count of restarts
     require_reported_crashes(site, machine)
     typo.unlink()
     site.run(machine, "systemctl restart k3s")
