@@ -129,7 +129,7 @@ def test_the_proxy_follows_the_members_while_the_local_one_is_down(tmp_path: Pat
     with booted(5, tmp_path) as (first, second, third, fourth, replica):
         first.link_program()
         add_idle_k3s(first)
-        assert "has written nothing" in refusal(first, f"{INSTALL} {K3S} --cluster-init {TOKEN}")
+        assert "k3s.service has stopped" in refusal(first, f"{INSTALL} {K3S} --cluster-init {TOKEN}")
         insert(first, 1)
         first.check_output(PROXIED)
         log = first.path / f"var/log/units/{PROXY_UNIT}.log"
@@ -164,7 +164,7 @@ def test_an_upgrade_leaves_one_endpoint_and_protects_the_running_units(machine: 
     units, drop_in = f"dqlite-py.service {PROXY_UNIT}", machine.path / f"{CONFIG[1:]}.d/dqlite-py.yaml"
     machine.link_program()
     add_idle_k3s(machine)
-    assert "has written nothing" in refusal(machine, f"{INSTALL} {K3S} --cluster-init {TOKEN}")
+    assert "k3s.service has stopped" in refusal(machine, f"{INSTALL} {K3S} --cluster-init {TOKEN}")
     text = drop_in.read_text()
     assert "datastore-endpoint: https://127.0.0.1:2378\n" in text
     drop_in.write_text(text.replace("endpoint: ", "endpoint: https://127.0.0.1:2379,"))
