@@ -78,10 +78,10 @@ def member(tmp_path):
 def deny_writes(monkeypatch, location, until_s=float("inf")):
     open_writer = storage.open_atomic_writer
 
-    def open_unless_denied(path, *more):
+    def open_unless_denied(path, *more, **options):
         if os.path.dirname(path) == str(location) and asyncio.get_running_loop().time() < until_s:
             raise SnapshotRefused(reason=f"cannot write {path}") from OSError(errno.EROFS, "read-only")
-        return open_writer(path, *more)
+        return open_writer(path, *more, **options)
 
     monkeypatch.setattr(storage, "open_atomic_writer", open_unless_denied)
     monkeypatch.setattr(storage, "probe_destination", lambda _: None)  # its thread has no virtual clock
