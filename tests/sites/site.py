@@ -116,7 +116,8 @@ class Site:
 
     def mount_share(self, machine: SystemdMachine) -> None:
         point = settings.MOUNT_POINT
-        machine.check_output(f"mount --mkdir --bind {_SHARE} {point} && mount -o remount,bind,rw {point}")
+        # A mount reaches the service's sandbox with the flags that it has at first, and a remount does not follow.
+        machine.check_output(f"mount -o remount,bind,rw {_SHARE} && mount --mkdir --bind {_SHARE} {point}")
 
     def flags(self) -> dict[str, str]:
         """Return the server flags for the current options."""
