@@ -70,6 +70,12 @@ class Observer:
         self._unused = [store for place in sorted(places) for store in site.stores(place) if store not in self.stores]
         self._initial = {store: store.names() for store in (*self.stores, *self._unused)}
         self._seen = {store: set(names) for store, names in self._initial.items()}
+        self._began_s = math.floor(time.time())
+
+    def _new(self, names: set[str], store: Store) -> set[str]:
+        """Return the files of the current settings. A proxy can deliver an earlier snapshot after its server's stop."""
+        earlier = {one.name for one in retention.snapshots(names) if one.unix_s < self._began_s}
+        return names - self._initial[store] - earlier
 
     def _list(self, store: Store) -> set[str]:
         names = store.names()
@@ -121,7 +127,7 @@ class Observer:
     def wrong_files(self) -> Iterator[str]:
         """Yield the new files that no current setting accounts for."""
         for store in self._unused:
-            if new := sorted(self._list(store) - self._initial[store]):
+            if new := sorted(self._new(self._list(store), store)):
                 yield f"{store.label} is no destination, but has received {new[0]}"
         for store in self.stores:
             new_names = self._list(store) - self._initial[store]
@@ -132,7 +138,7 @@ class Observer:
 
     def wrong_encryption(self, files: Mapping[str, bytes], store: Store) -> Iterator[str]:
         """Yield the new ones among a store's ``files`` that are encrypted without the setting, or the reverse."""
-        new_names = files.keys() - self._initial[store]
+        new_names = self._new({*files}, store)
         for file in (*retention.snapshots(new_names), *retention.changes(new_names)):
             is_encrypted = files[file.name].startswith(_AGE_HEADER)
             if is_encrypted != ("snapshot-recipients" in self._flags):
