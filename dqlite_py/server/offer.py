@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
-from pathlib import Path
 
 from dqlite_py.config import ServerConfig
 from dqlite_py.config.inheritance import K3S_VERSION_FILE, PUBLIC_VARIABLES, Offer, find_k3s_release
 from dqlite_py.errors import DqliteError
-from dqlite_py.system.mount_table import innermost, mount_points
 
 
 def read_offer(config: ServerConfig) -> Offer:
@@ -35,6 +33,10 @@ def read_offer(config: ServerConfig) -> Offer:
 
 def _backup_mounts(config: ServerConfig) -> list[str]:
     """This process's own table would list the mounts of its sandbox."""
+    from pathlib import Path  # a server starts without these modules
+
+    from dqlite_py.system.mount_table import innermost, mount_points
+
     points, places = mount_points("/proc/1/mounts"), (config.snapshots.directory, config.snapshots.mirror)
     found = {innermost(points, Path(place)) for place in places} - {innermost(points, Path(config.member.data_dir))}
     return sorted(str(point) for point in found if point)
