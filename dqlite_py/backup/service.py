@@ -28,11 +28,11 @@ from dqlite_py.backup.space import SpaceReclaimer
 from dqlite_py.backup.storage import PROBE_TIMEOUT_S, SnapshotRefused
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.config import MemberConfig, SnapshotConfig
+from dqlite_py.config.data_directory import default_snapshot_directory
 from dqlite_py.errors import DqliteError, Fatal
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock
 
-DEFAULT_DIRECTORY_SUFFIX: Final = "-snapshots"  # of the directory beside the data directory
 _FINAL_ATTEMPTS: Final = 3
 _FINAL_RETRY_S: Final = 1.0
 _FINAL_BARRIER_S: Final = 2.0  # the other members may be gone already
@@ -75,7 +75,7 @@ class BackupService:
         self._archivers: list[LogArchiver] = []
         self._archiving: dict[asyncio.Task[None], str] = {}
         self._stopping = asyncio.Event()
-        self._places = [config.directory or member.data_dir + DEFAULT_DIRECTORY_SUFFIX]
+        self._places = [config.directory or default_snapshot_directory(member.data_dir)]
         self._places += [config.mirror] if config.mirror else []
         recipients = parse_recipients(config.recipients)
         destinations = _destinations(self._places, config, member, recipients)

@@ -9,6 +9,7 @@ from dqlite_py.backup.encryption import AgeIdentities, load_identities
 from dqlite_py.backup.restore import RestoreSource
 from dqlite_py.backup.targets import RecoveryTarget, parse_time
 from dqlite_py.config import ServerConfig
+from dqlite_py.config.data_directory import default_snapshot_directory
 from dqlite_py.errors import InvalidSetting
 
 
@@ -22,7 +23,7 @@ def build_restore_source(config: ServerConfig, path: str) -> RestoreSource:
     """
     storage.require_usable_location(path)
     if _is_name_in_destination(path):
-        directory = config.snapshots.directory or f"{config.member.data_dir}-snapshots"
+        directory = config.snapshots.directory or default_snapshot_directory(config.member.data_dir)
         named = os.path.join(directory, path)
         if s3.is_s3_url(named) or os.path.exists(named):
             path = named

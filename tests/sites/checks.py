@@ -1,4 +1,4 @@
-"""What must hold after a command has exited with 0, and the agreement of ``status`` with it."""
+"""Checks a site after a command has exited with 0, and compares the result with that of ``status``."""
 
 from __future__ import annotations
 

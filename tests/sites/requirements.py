@@ -1,4 +1,4 @@
-"""What a machine needs to run sites."""
+"""The requirements of the machine that runs the sites."""
 
 from __future__ import annotations
 
