@@ -21,6 +21,7 @@ from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.unit_syntax import find_commands, split_words, unquoted
 from dqlite_py.cluster.ca_names import CERTIFICATES_PENDING_FILE
 from dqlite_py.config.data_directory import ADDRESS_FILE
+from dqlite_py.version import PRODUCT_VERSION
 
 _NEXT_LINE: Final = " \\\n    "
 _HOMES: Final = ("/home", "/root", "/run/user")
@@ -170,14 +171,17 @@ WantedBy=multi-user.target
 
 
 def proxy_unit(settings: Settings, program: Program) -> str:
-    """Return the unit of the proxy through which k3s reaches the members."""
+    """Return the unit of the proxy through which k3s reaches the members.
+
+    The installers of all releases restart the proxy when this text changes, so it names the version.
+    """
     layout, paths = settings.layout, server_paths(settings)
     arguments = (PROXY_PORT, settings.local_url, settings.data_directory, layout.state / PROXY_CACHE_FILE)
     own = ServerPaths(paths.state, paths.data, backups=(), outputs=(), inputs=())
     sandbox = "\n".join(_file_sandbox(own, program, layout.name))
     return f"""\
 [Unit]
-Description=Failover proxy from k3s to the members of dqlite-py
+Description=Failover proxy from k3s to the members of dqlite-py {PRODUCT_VERSION}
 StartLimitIntervalSec=0
 
 [Service]
