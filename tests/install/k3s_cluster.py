@@ -18,6 +18,7 @@ from tests.install.k3s_objects import (
     NAMESPACE,
     Ledger,
     Writer,
+    wait_for_writes,
     watch_differences,
     writing,
 )
@@ -33,6 +34,8 @@ STRICT = "set -e\n"
 DROP_IN = "/etc/rancher/k3s/config.yaml.d/dqlite-py.yaml"
 CONFIGMAPS = f"{NAMESPACE}/configmaps"
 DEPLOYMENT = "web"
+PROXY_INVOCATION = "systemctl show --value -p InvocationID dqlite-py.proxy"
+MIXED_VERSIONS = "dqlite-py: members run different versions: "
 
 
 @dataclass
@@ -162,10 +165,30 @@ def uninterrupted(cluster: Cluster) -> Iterator[list[Writer]]:
 
 
 def install_package(cluster: Cluster, package: Path) -> None:
-    """Upgrade all machines to a package as the manual does, while k3s serves."""
+    """Upgrade or roll back one machine at a time to a package, as the manual does, while k3s serves."""
     (block,) = (block for block in code_blocks(UPGRADE_PAGE, "1. Install the new version") if "k3s" in block.words)
     for machine in cluster.machines:
         machine.check_output("rm -f /var/tmp/*.deb")
         copy_package(machine, package)
-    with uninterrupted(cluster):
-        type_block(block, cluster.machines, f"{STRICT}cd /var/tmp\n")
+    with uninterrupted(cluster) as writers:
+        for machine in cluster.machines:
+            old_proxy = machine.check_output(PROXY_INVOCATION)
+            machine.check_output(f"{STRICT}cd /var/tmp\n{block.text}")
+            assert machine.check_output(PROXY_INVOCATION) != old_proxy, "the old version's proxy still runs"
+            _check_before_next_machine(machine, [] if machine is cluster.machines[-1] else [MIXED_VERSIONS])
+            wait_for_writes(writers)
+
+
+def _check_before_next_machine(machine: SystemdMachine, expected: Sequence[str]) -> None:
+    """Repeat the manual's check until its findings begin with the expected texts, and print any others."""
+    (block,) = code_blocks(UPGRADE_PAGE, "2. Check before the next machine")
+
+    def is_as_expected() -> bool:
+        done = machine.run(block.text)
+        findings = [line for line in done.stderr.splitlines() if not line.startswith("dqlite-py: note: ")]
+        if len(findings) == len(expected) and all(map(str.startswith, findings, expected)):
+            return done.returncode == bool(expected)
+        print(f"  {machine.name} reports {findings}")
+        return False
+
+    eventually(is_as_expected, f"{machine.name} reports only {expected}", TIMEOUT_S, 2.0)

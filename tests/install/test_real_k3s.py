@@ -33,7 +33,14 @@ from tests.install.k3s_objects import (
 )
 from tests.install.k3s_page import HEALTH, OPERATIONS_PAGE, UPGRADE_PAGE, find_leader, members, type_block
 from tests.install.k3s_servers import K3S_NODES, call, copy_k3s, watch, without_download
-from tests.install.packages import PACKAGE_TOOLS, copy_package, deb_of_checkout, install_deb, package_of_checkout
+from tests.install.packages import (
+    PACKAGE_TOOLS,
+    copy_package,
+    deb_of_checkout,
+    deb_of_release,
+    install_deb,
+    package_of_checkout,
+)
 from tests.install.recovery_pages import SNAPSHOT, follow
 from tests.install.services import TOKEN, assert_cluster_recovered, refusal, run_steps, use_released_program
 from tests.kit.requirements import program
@@ -46,6 +53,7 @@ pytestmark = [
     pytest.mark.requires(*K3S_NODES, *PACKAGE_TOOLS),
 ]
 
+KEEPALIVED = program("keepalived", "keepalived", also_in=[Path("/usr/sbin")])
 OWN_FLAGS = ("--snapshot-schedule=@hourly", "--quota-backend-bytes=3000000000")
 SECOND_ADDRESS = "10.0.0.33"
 # The settings that the guide of 0.3.0 had its readers write.
@@ -232,7 +240,7 @@ STEPS = {
 }
 
 
-@pytest.mark.requires(program("keepalived", "keepalived", also_in=[Path("/usr/sbin")]), program("gcc", "gcc"))
+@pytest.mark.requires(KEEPALIVED, program("gcc", "gcc"))
 def test_k3s_keeps_its_objects_and_pods_through_each_procedure(tmp_path: Path, may_build: bool) -> None:
     names = (os.environ.get("K3S_STEPS") or ",".join(STEPS)).split(",")
     assert set(names) <= set(STEPS), f"K3S_STEPS takes a list of {', '.join(STEPS)}"
@@ -394,3 +402,39 @@ def test_a_released_cluster_is_upgraded_in_place(tmp_path: Path, may_build: bool
             assert machines[0].check_output("dqlite-py service token").endswith("::k3s:the-token-of-k3s\n")
         assert_settings_are_kept(cluster)
         cluster.verify()
+
+
+def assert_package_runs(cluster: Cluster, version: str) -> None:
+    """Assert that the command and the member of each server have this version."""
+    assert cluster.versions() == {version}
+    for machine in cluster.machines:
+        assert version in machine.check_output("dqlite-py --version").split()
+
+
+@pytest.mark.requires(KEEPALIVED)
+def test_the_package_of_the_previous_release_is_upgraded_and_rolled_back(tmp_path: Path, may_build: bool) -> None:
+    k3s, old, new = k3s_program(build=may_build), deb_of_release(released.PREVIOUS), deb_of_checkout()
+    with booted(4, tmp_path) as (*servers, agent):
+        print("\nlogs:", tmp_path / "m*" / "root" / "var/log/units")
+        cluster = Cluster(servers, k3s, old)
+        set_up(cluster, f"--virtual-ip {VIRTUAL_IP}")
+        cluster.add_agent(agent, VIRTUAL_IP)
+        cluster.verify()
+        (old_version,) = cluster.versions()
+        assert old_version != PRODUCT_VERSION
+
+        def upgrade_package(cluster: Cluster) -> None:
+            cluster.type_section("Before you upgrade", page=UPGRADE_PAGE)
+            install_package(cluster, new)
+            assert_package_runs(cluster, PRODUCT_VERSION)
+            # A package does not write all of k3s's files. After this command, they too are the new version's.
+            for machine in servers:
+                machine.check_output("dqlite-py service install --k3s")
+
+        def roll_back_package(cluster: Cluster) -> None:
+            servers[0].check_output("dqlite-py snapshot save ~/before-rollback.zip")
+            install_package(cluster, old)
+            assert_package_runs(cluster, old_version)
+
+        cluster.run(upgrade_package, roll_back_package, reboot)
+        assert_package_runs(cluster, old_version)

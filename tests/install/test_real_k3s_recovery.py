@@ -155,7 +155,8 @@ def test_k3s_is_recovered_with_one_command_per_machine(tmp_path: Path, may_build
     k3s, manual = k3s_program(build=may_build), Manual(PAGES)
     with booted(3, tmp_path) as machines:
         cluster = Cluster(machines, k3s, deb_of_checkout())
-        cluster.run(set_up, manual.point_before_token_rotation, manual.rebuild, manual.reset_and_replace)
+        cluster.run(set_up, manual.point_before_token_rotation, manual.rebuild)
+        cluster.run(manual.reset_and_replace, manual.reset_and_rejoin)
 
 
 def test_k3s_is_recovered_with_the_sequences_of_an_earlier_manual(tmp_path: Path, may_build: bool) -> None:

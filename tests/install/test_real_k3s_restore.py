@@ -95,7 +95,7 @@ def prepare_source(server, source):
         server.check_output(f"dqlite-py snapshot save {words}")
     elif source == "time":
         words = f"--until '{moment_between_writes()}'"
-    return f"{restore} --dry-run {words}", f"{restore} {words}"
+    return f"{code_blocks(DOCS / 'backup.md', 'A namespace')[0].text.strip()} {words}", f"{restore} {words}"
 
 
 @pytest.mark.parametrize("source", ["history", "snapshot", "time"])
