@@ -14,6 +14,7 @@ exclude_docs: |
   __pycache__/
 not_in_nav: |
   decisions/0*.md
+  /embedding.md
   /k3s-upgrades.md
   /packages.md
   /recovery.md
@@ -85,7 +86,6 @@ nav:
       - read-replicas.md
       - sql-shell.md
       - django.md
-      - embedding.md
       - http-api.md
       - hrana.md
       - change-data-capture.md
