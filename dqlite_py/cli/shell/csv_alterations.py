@@ -41,10 +41,8 @@ class ColumnAlterations:
             return
         if is_integer and str(number) != cell:
             self._first_by_type.setdefault("INTEGER", (Example(line_number, cell), number))
-        if self._merged is None:
-            self._compare_with_earlier(cell, number)
-
-    def _compare_with_earlier(self, cell: str, number: float) -> None:
+        if self._merged is not None:
+            return
         if (earlier := self._cell_by_number.get(number)) is not None:
             self._merged = None if earlier == cell else (earlier, cell)
         elif len(self._cell_by_number) < self._max_numbers:

@@ -54,7 +54,7 @@ def unescape_formula(cell: str) -> str:
     The apostrophe keeps spreadsheets from running the cell. This function reverses
     ``escape_formula``. Other cells are unchanged.
     """
-    return cell[1:] if HAS_FORMULA_ESCAPE.match(cell) else cell
+    return cell[1:] if "'" in cell and HAS_FORMULA_ESCAPE.match(cell) else cell
 
 
 @dataclass(slots=True)
@@ -162,7 +162,7 @@ def _lines(
     """Parse a CSV file, and yield the line number and the cells of each non-empty row. Raises InvalidInput."""
     csv.field_size_limit(MAX_CELL_CHARACTERS)
     with open(path, "rb") as file:
-        lines = read_file_lines(file, encoding)
+        lines = read_file_lines(file, encoding, on_progress)
         first = next(lines, "")
         is_hint = re.fullmatch(r"sep=.\s*", first)  # Excel's separator hint
         reader = csv.reader(chain(["" if is_hint else first], lines), delimiter=separator, strict=True)
@@ -172,7 +172,6 @@ def _lines(
                 if separator in OFTEN_UNQUOTED and reader.line_num > number and _may_hide_rows(cells, separator):
                     raise csv.Error(f"a quoted cell runs to line {reader.line_num} and seems to contain other rows")
                 if any(cells):
-                    on_progress(file.tell())
                     yield number, cells
                 number = reader.line_num + 1
         except csv.Error as error:

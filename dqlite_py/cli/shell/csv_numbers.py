@@ -11,15 +11,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from enum import Enum, auto
+from enum import IntEnum, auto
 from typing import Final, NamedTuple
 
 MAX_REAL_DIGITS: Final = 15  # a float preserves this many
 MAX_REMEMBERED_NUMBERS: Final = 200_000  # of all columns together
 
 
-class Form(Enum):
-    """The way in which a cell is written."""
+class Form(IntEnum):
+    """The way in which a cell is written. Each cell looks up its form, and an Enum would be hashed in Python."""
 
     INTEGER = auto()
     LONG_INTEGER = auto()  # fits into an integer, but not into a float
@@ -45,7 +45,10 @@ _PATTERNS: Final = {
     Form.COMMA: rf"-?(?:{_WHOLE}|{_GROUP}(?:\.[0-9]{{3}})+),[0-9]+",
     Form.THOUSANDS: rf"-?{_GROUP}(?:\.[0-9]{{3}}){{2}}",
 }
-_ANY_FORM: Final = re.compile("|".join(f"(?P<{form.name}>{pattern})" for form, pattern in _PATTERNS.items()))
+_ALTERNATIVES: Final = "|".join(f"(?P<{form.name}>{pattern})" for form, pattern in _PATTERNS.items())
+# The lookahead rejects words and dates without trying each alternative.
+_ANY_FORM: Final = re.compile(rf"(?=[-+]?[0-9.,]++(?:[eE]|\Z))(?:{_ALTERNATIVES})")
+_FORM_BY_GROUP: Final[dict[str | None, Form]] = {form.name: form for form in _PATTERNS}
 _DOUBTFUL_POINTS: Final = frozenset({Form.POINT_OR_THOUSANDS, Form.PADDED_POINT_OR_THOUSANDS})
 _PLAIN_NUMBERS: Final = _DOUBTFUL_POINTS | {Form.INTEGER, Form.POINT}
 _COMMAS: Final = frozenset({Form.COMMA, Form.COMMA_OR_THOUSANDS})
@@ -68,7 +71,7 @@ class Example(NamedTuple):
 def form_of(cell: str) -> Form:
     """Return the form of a cell that has no surrounding white space."""
     match = _ANY_FORM.fullmatch(cell)
-    form = Form[match.lastgroup] if match and match.lastgroup else Form.TEXT
+    form = _FORM_BY_GROUP[match.lastgroup] if match else Form.TEXT
     if form is Form.LONG_INTEGER and (len(cell) > 20 or not -(1 << 63) <= int(cell) < 1 << 63):
         return Form.HUGE_INTEGER
     return form

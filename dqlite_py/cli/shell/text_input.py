@@ -10,7 +10,7 @@ import codecs
 import io
 import re
 import select
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import BinaryIO, Final, TextIO
 
 import click
@@ -80,9 +80,19 @@ def _encoding_of_prefix(prefix: bytes) -> str:
     return UTF_8
 
 
-def read_file_lines(file: BinaryIO, encoding: str) -> Iterator[str]:
-    """Yield the lines of a file. Raises InvalidInput."""
-    return _decode_lines(iter(lambda: file.read(READ_BYTES), b""), encoding)
+def read_file_lines(
+    file: BinaryIO, encoding: str, on_progress: Callable[[int], object] = lambda _: None
+) -> Iterator[str]:
+    """Yield the lines of a file. ``on_progress`` gets the number of bytes read so far. Raises InvalidInput."""
+
+    def chunks() -> Iterator[bytes]:
+        read_bytes = 0
+        while chunk := file.read(READ_BYTES):
+            read_bytes += len(chunk)
+            on_progress(read_bytes)
+            yield chunk
+
+    return _decode_lines(chunks(), encoding)
 
 
 def read_lines_with_pause_markers(source: TextIO) -> Iterator[str]:
