@@ -15,7 +15,7 @@ import pytest
 import dqlite_py
 from dqlite_py.cli.endpoints import ClientTlsOptions, driver_settings, parse_endpoints
 from dqlite_py.cli.shell.batches import WriteBatch
-from dqlite_py.cli.shell.file_commands import import_csv
+from dqlite_py.cli.shell.file_commands import dump_database, import_csv
 from dqlite_py.cli.shell.formats import OUTPUT_MODES
 from dqlite_py.cli.shell.sql_file import run_sql_file
 from dqlite_py.cli.shell.state import SqlShell
@@ -307,6 +307,27 @@ def test_a_script_may_leave_a_transaction_open_if_it_only_reads_or_quits(shell, 
     command = [sys.executable, "-m", "dqlite_py", "sql", shell.database, "--endpoints", shared_cluster.endpoints[0]]
     ended = subprocess.run(command, input=script, capture_output=True, text=True, timeout=60, check=False)
     assert (ended.returncode, state(shell.connection)) == (exit_code, before)
+
+
+@pytest.mark.parametrize("kind", ["TABLE log (text)", "VIRTUAL TABLE log USING fts5(text)"])
+def test_the_dump_of_one_table_shows_one_state_and_blocks_no_writer(shell, shared_cluster, monkeypatch, kind):
+    shell.connection.executescript(f"CREATE {kind}; INSERT INTO log VALUES ('old')")
+    quiet, busy = [], []
+    monkeypatch.setattr(shell, "print_lines", quiet.extend)
+    dump_database(shell, "log")
+
+    def print_beside_writes(lines):
+        url = f"dqlite://{shared_cluster.endpoints[0]}/{shell.database}"
+        with closing(dqlite_py.connect(url, autocommit=True)) as other:
+            for line in lines:
+                busy.append(line)
+                other.execute("INSERT INTO log VALUES ('new')")
+
+    monkeypatch.setattr(shell, "print_lines", print_beside_writes)
+    dump_database(shell, "log")
+    assert busy == quiet
+    assert "'old'" in "".join(busy)
+    assert not shell.connection.in_transaction
 
 
 def test_a_truncated_dump_on_standard_input_fails_and_loads_nothing(shell, shared_cluster):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any, Final
 
@@ -15,7 +16,7 @@ from dqlite_py.cli.shell.csv_alterations import ALTERATION_REMEDY
 from dqlite_py.cli.shell.csv_import import CsvFile, inspect_csv
 from dqlite_py.cli.shell.file_transaction import FileTransaction, apply_file
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, SqlShell
-from dqlite_py.client import Error
+from dqlite_py.client import Connection, Error
 from dqlite_py.session import admin, backup
 from dqlite_py.session import dump as dumps
 from dqlite_py.session.transport import run_blocking
@@ -70,12 +71,27 @@ def dump_database(shell: SqlShell, *tables: str) -> None:
     # Only a copy shows the real tables of etcd's keyspace.
     if (is_one_table or shell.connection.in_transaction) and shell.database != KEYSPACE_DATABASE:
         query = dumps.session_query_function(shell.connection.session, shell.connection.run)
-        shell.print_lines(dumps.dump_statements(query, tables, with_dependents=True))
+        with _one_state(shell.connection):
+            shell.print_lines(dumps.dump_statements(query, tables, with_dependents=True))
         return
     with scratch.temporary_directory(size_bytes=_size_bytes(shell)) as directory:
         path = os.path.join(directory, "copy.sqlite")
         back_up_database(shell, path)
         shell.print_lines(dumps.dump_file(path, tables, with_dependents=True))
+
+
+@contextmanager
+def _one_state(connection: Connection) -> Iterator[None]:
+    """Make the queries of a ``with`` block read one snapshot, unless a transaction is open already."""
+    # A query that may use a temporary object would take the write lock, and keep it until the block ends.
+    if connection.in_transaction or connection.session.may_have_temporary_objects:
+        yield
+        return
+    connection.execute("BEGIN")
+    try:
+        yield
+    finally:
+        connection.rollback()
 
 
 def restore_database(shell: SqlShell, path: str) -> None:
