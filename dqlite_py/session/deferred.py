@@ -250,11 +250,16 @@ class DeferredTransaction:
         raise exceptions.OperationalError(f"cannot read from a snapshot: {reason}. Run the query again")
 
     async def _query_own_snapshot(self, stream: CallStream, request: Request, level: Consistency) -> _QueryReply:
-        """Run a query, before which the server may advance. If it fails in the newer state, the server returns."""
+        """Run a query, before which the server may advance. If it fails in the newer state, the server returns.
+
+        If it fails alike in both states, all reads hold in both. They then count as reads of the newer
+        state, so that the failure keeps neither the next query from advancing nor a write from succeeding.
+        """
         reply = await self._exchange(stream, request, level, may_advance=self.advances)
         is_repeatable = not request.HasField("function_result")  # no Python function has run yet
         if self.advances and reply.first.version > self._version and reply.has_failed and is_repeatable:
-            reply = await self._exchange(stream, request, level, resumed_version=self._version)
+            earlier = await self._exchange(stream, request, level, resumed_version=self._version)
+            reply = reply if earlier.agrees_with(reply.response) else earlier
         if self.advances and reply.first.version > self._version:
             self.reads.advance_to(reply.first.version)
         return reply

@@ -10,7 +10,7 @@ from tests.compatibility.costs import MEASURES
 from tests.compatibility.exceptions import cost_exception_for, exception_for
 from tests.compatibility.logins import generate_transaction
 from tests.compatibility.manuals import record_blocks
-from tests.compatibility.reports import generate_migrations, generate_reports
+from tests.compatibility.reports import generate_migrations, generate_probes, generate_reports
 from tests.compatibility.shell_inputs import generate_codes, generate_csv, generate_script
 from tests.compatibility.sql_programs import generate_blocks
 from tests.compatibility.transcripts import divergences, excess_costs
@@ -26,6 +26,7 @@ KINDS = {
     "blocks": ("adapter", generate_blocks),
     "reports": ("adapter", generate_reports),
     "migrations": ("adapter", generate_migrations),
+    "probes": ("adapter", generate_probes),
     "logins": ("transaction", generate_transaction),
     **{name: ("adapter", partial(program_of, interface=name)) for name in ADAPTERS},
     **{name: ("interleaved", partial(program_of, interface=name)) for name in INTERFACES},
@@ -35,7 +36,7 @@ KINDS = {
 def kinds_of(seed):
     """Return the kinds of a seed's inputs. The long programs take turns."""
     long_kinds = ADAPTERS[seed % len(ADAPTERS)], INTERFACES[seed % len(INTERFACES)], *["logins"] * (seed % 4 == 0)
-    return "csv", "codes", "script", "blocks", "reports", "migrations", *long_kinds
+    return "csv", "codes", "script", "blocks", "reports", "migrations", "probes", *long_kinds
 
 
 def _record_at_lowest_cost(record):

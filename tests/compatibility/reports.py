@@ -16,6 +16,7 @@ QUERIES_BY_TABLE = {
 FULL_TEXT_TABLE = "CREATE VIRTUAL TABLE search USING fts5(text)", "INSERT INTO search VALUES ('bread and honey')"
 # No query's result depends on these writes.
 HARMLESS_WRITES = (*["INSERT INTO author (fee) VALUES (0)"] * 2, "INSERT INTO line (number) VALUES (NULL)")
+INVALID_QUERIES = "SELECT * FROM optional", "SELECT book.title FROM book", "SELECT optional(1)"
 OVERFLOW = "INSERT INTO line (number) VALUES (9223372036854775807), (1)"  # sum() fails afterwards
 # Each change is followed by the statement that undoes it after the block.
 MIGRATIONS = (
@@ -48,6 +49,17 @@ def generate_reports(seed):
             if number == 0 or random.random() < 0.1:
                 steps.append(_other(random.choice(HARMLESS_WRITES)))
             steps.append(Step(0, "read", random.choice(QUERIES_BY_TABLE[table])))
+        steps.append(Step(0, "commit"))
+    return _program(seed, steps)
+
+
+def generate_probes(seed):
+    """Return blocks that survive a query which fails in every state, after a write to a table that they read later."""
+    random, steps = Random(f"{seed} probes"), []
+    for _ in range(2):
+        steps += Step(0, "begin"), Step(0, "read", LOGIN_QUERY), _other(HARMLESS_WRITES[-1])
+        steps.append(Step(0, "read", random.choice(INVALID_QUERIES)))
+        steps += [Step(0, "read", sql) for sql in random.choices(QUERIES_BY_TABLE["line"], k=random.randint(6, 12))]
         steps.append(Step(0, "commit"))
     return _program(seed, steps)
 

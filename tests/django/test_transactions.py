@@ -258,6 +258,39 @@ def test_a_block_does_not_move_to_a_state_in_which_its_query_fails(shop, change,
         assert run(shop, "SELECT count(*) FROM sale") == [(1,)]
 
 
+@pytest.mark.parametrize("is_replayable", [False, True])
+@pytest.mark.usefixtures("sales")
+def test_a_query_that_fails_alike_in_both_states_does_not_hold_a_block_back(shop, monkeypatch, is_replayable):
+    if not is_replayable:
+        monkeypatch.setattr("dqlite_py.session.transaction.MAX_REPLAY_REQUESTS", 0)
+    requests, query = [], ReadTransaction.query
+    monkeypatch.setattr(ReadTransaction, "query", lambda *arguments: requests.append(1) or query(*arguments))
+    with transaction.atomic():
+        assert names(shop) == []
+        run(connections["other"], "UPDATE sale SET amount = 6")
+        with pytest.raises(OperationalError, match="no such table"):
+            run(shop, "SELECT * FROM optional")
+        assert run(shop, "SELECT amount FROM sale") == [(6,)]
+        assert len(requests) == 4  # only the failed query has run twice
+        put(shop, "lamp")
+    assert names(shop) == ["lamp"]
+
+
+@pytest.mark.usefixtures("sales")
+def test_a_block_stays_consistent_if_it_cannot_advance_after_a_query_that_fails_alike(shop):
+    with transaction.atomic():
+        assert names(shop) == []
+        run(connections["other"], "UPDATE sale SET amount = 6")
+        with pytest.raises(OperationalError, match="no such table"):
+            run(shop, "SELECT * FROM optional")
+        put(connections["other"], "lamp")
+        run(connections["other"], "UPDATE sale SET amount = 7")
+        assert run(shop, "SELECT amount FROM sale") in ([(5,)], [(6,)])
+        assert names(shop) == []
+        with pytest.raises(OperationalError, match="database is locked"):
+            put(shop, "desk")
+
+
 @pytest.mark.usefixtures("sales")
 def test_a_block_moves_to_a_state_in_which_its_query_has_become_valid(shop):
     with transaction.atomic():
