@@ -24,6 +24,7 @@ and how the block runs:
 - ``library``: tests/libraries/test_libraries_page.py runs the block, with the extra ``libraries``.
 - ``client=LANGUAGE``, ``balancer``: tests/libsql_clients runs the block, with that client or HAProxy.
 - ``package``: tests/install/test_system_packages.py runs the block.
+- ``firewall=NAME``: tests/install/test_firewalls.py runs the block, with that firewall.
 - ``kubeadm``, ``kubeadm-undo``: tests/install/test_kubeadm_migration.py runs the block.
 """
 
