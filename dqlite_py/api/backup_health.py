@@ -88,6 +88,7 @@ def _assess(setting: str, health: DestinationHealth, data_bytes: int, now_unix_s
         retention_error=_encodable(health.retention_error or health.audit.expiry_error),
         given_up=_encodable(health.given_up),
         restore_error=_encodable(health.audit.restore_error),
+        has_rival=health.audit.has_rival,
         older_damage=_encodable(health.audit.older_damage),
         check_error=_encodable(health.audit.check_error),
         history_short=health.audit.short_history_s is not None,

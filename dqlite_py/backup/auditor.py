@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from dqlite_py.backup import assessment, retention, s3
+from dqlite_py.backup import assessment, overlap, retention, s3
 from dqlite_py.backup.assessment import HistoryGauge, KnownBackups
 from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.file_checker import FileCheck, FileChecker
@@ -50,6 +50,7 @@ class BackupAuditor:
     _replica: Replica
     _retention_count: int
     _clock: Clock
+    _auto_restores: bool  # any other cluster keeps its own data, whoever continues its backups
 
     def __post_init__(self) -> None:
         location = self._destination.location
@@ -120,8 +121,10 @@ class BackupAuditor:
         short_s = None
         if self._destination.history_s and time.is_reliable:
             short_s = self._gauge.short_length_s(intact, now_s, time.unix_s, was_cut=self._destination.was_cut_for_size)
+        rivals = overlap.describe_rivals(check.inventory, cluster_id) if self._auto_restores else ""
         return AuditResult(
-            restore_error=assessment.summarize(damage.newest),
+            restore_error=rivals or assessment.summarize(damage.newest),
+            has_rival=bool(rivals),
             older_damage=assessment.summarize(damage.older),
             expiry_error=retention.reason_expired_snapshot_stays(check.inventory, cluster_id, self._retention_count),
             short_history_s=short_s,

@@ -13,6 +13,7 @@ class AuditResult(NamedTuple):
     """The problems that the last check of a destination's files has found. An empty text means none."""
 
     restore_error: str = ""  # why the newest snapshot, or a change after it, cannot be restored
+    has_rival: bool = False  # that reason is another cluster, which continues the same backups
     older_damage: str = ""  # why a backup that a newer one supersedes cannot be restored
     expiry_error: str = ""  # why a snapshot stays although it has expired
     short_history_s: float | None = None  # the length of a bounded archive, if it is much too short

@@ -15,14 +15,14 @@ from dqlite_py.backup.targets import supersedes
 
 
 class Lineage:
-    """The descent of those ``timelines`` that have a snapshot. A forked one, by its id, is always a head."""
+    """The descent of those ``timelines`` that have a snapshot. Those in ``head_ids`` are always heads."""
 
-    def __init__(self, timelines: Iterable[Timeline], forked_ids: Collection[int] = ()) -> None:
+    def __init__(self, timelines: Iterable[Timeline], head_ids: Collection[int] = ()) -> None:
         self._by_id = {one.cluster_id: one for one in timelines if one.snapshots}
         inherited: dict[int, int] = defaultdict(lambda: -1)
         for one in self._by_id.values():
             parent_id, branch_index = one.parent_and_branch_index
-            if parent_id not in (0, one.cluster_id) and parent_id not in forked_ids:
+            if parent_id not in (0, one.cluster_id) and parent_id not in head_ids:
                 inherited[parent_id] = max(inherited[parent_id], branch_index, one.auto_restore_index)
         heads = [one for one in self._by_id.values() if inherited[one.cluster_id] < one.recoverable_index()]
         self.heads = heads or list(self._by_id.values())

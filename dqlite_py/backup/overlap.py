@@ -1,7 +1,7 @@
 """Detection of a server and its replacement that ran at the same time with ``--auto-restore``.
 
 The old server lists the destination after its last backup, and the new one after its first snapshot.
-At least one of them therefore sees the other's files, and fails.
+At least one of them therefore sees the other's files, and fails. While both run, their auditors report it.
 """
 
 from __future__ import annotations
@@ -23,6 +23,15 @@ def require_no_rival(inventory: BackupInventory, cluster_id: int) -> None:
             f"server has run without some of them, as timeline {format_timelines(rivals)}. --auto-restore cannot "
             "choose between them. Stop all servers, and start one with --restore and --restore-timeline instead"
         )
+
+
+def describe_rivals(inventory: BackupInventory, cluster_id: int) -> str:
+    """Name the relatives with which a running cluster competes for the next automatic restore; empty if there is none.
+
+    The cluster can still write, so it counts as a head even if a successor has inherited all its backups.
+    """
+    rivals = Lineage(inventory.timelines.values(), [cluster_id]).rivals(cluster_id)
+    return f"timeline {cluster_id:x} overlaps with timeline {format_timelines(rivals)}" if rivals else ""
 
 
 def withdraw_if_outdated(inventory: BackupInventory, cluster_id: int, data_dir: str) -> None:

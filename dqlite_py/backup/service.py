@@ -90,7 +90,7 @@ class BackupService:
                     destination, replica, self._sampler, reclaimer, clock, self._retain_log, revisions
                 )
                 self._archivers.append(archiver)
-        self._auditors = [BackupAuditor(one, replica, config.retention, clock) for one in destinations]
+        self._auditors = [BackupAuditor(one, replica, config.retention, clock, auto_restores) for one in destinations]
         health.audit_requests += [auditor.refresh for auditor in self._auditors]
         for mirror in destinations[1:]:
             mirror.check_new_timeline = self._require_first_snapshot

@@ -633,6 +633,7 @@ class BackupDestination(_message.Message):
     HISTORY_SHORT_FIELD_NUMBER: _builtins.int
     HISTORY_S_FIELD_NUMBER: _builtins.int
     ARCHIVE_START_REVISION_FIELD_NUMBER: _builtins.int
+    HAS_RIVAL_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """Empty for users without the role root, who also get a placeholder for each error text."""
     snapshot_unix_s: _builtins.float
@@ -668,6 +669,8 @@ class BackupDestination(_message.Message):
     history_s: _builtins.float
     archive_start_revision: _builtins.int
     """The revision at `archive_start_unix_s`."""
+    has_rival: _builtins.bool
+    """Whether `restore_error` is about another cluster that continues the same backups after --auto-restore."""
     def __init__(
         self,
         *,
@@ -690,10 +693,11 @@ class BackupDestination(_message.Message):
         history_short: _builtins.bool = ...,
         history_s: _builtins.float = ...,
         archive_start_revision: _builtins.int = ...,
+        has_rival: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_error", b"archive_error", "archive_interval_s", b"archive_interval_s", "archive_lag_s", b"archive_lag_s", "archive_overdue", b"archive_overdue", "archive_start_revision", b"archive_start_revision", "archive_start_unix_s", b"archive_start_unix_s", "check_error", b"check_error", "given_up", b"given_up", "history_s", b"history_s", "history_short", b"history_short", "older_damage", b"older_damage", "place", b"place", "restore_error", b"restore_error", "retention_error", b"retention_error", "setting", b"setting", "snapshot_delay_s", b"snapshot_delay_s", "snapshot_error", b"snapshot_error", "snapshot_overdue", b"snapshot_overdue", "snapshot_unix_s", b"snapshot_unix_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_error", b"archive_error", "archive_interval_s", b"archive_interval_s", "archive_lag_s", b"archive_lag_s", "archive_overdue", b"archive_overdue", "archive_start_revision", b"archive_start_revision", "archive_start_unix_s", b"archive_start_unix_s", "check_error", b"check_error", "given_up", b"given_up", "has_rival", b"has_rival", "history_s", b"history_s", "history_short", b"history_short", "older_damage", b"older_damage", "place", b"place", "restore_error", b"restore_error", "retention_error", b"retention_error", "setting", b"setting", "snapshot_delay_s", b"snapshot_delay_s", "snapshot_error", b"snapshot_error", "snapshot_overdue", b"snapshot_overdue", "snapshot_unix_s", b"snapshot_unix_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

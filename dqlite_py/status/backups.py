@@ -23,6 +23,10 @@ HISTORY_REMEDY: Final = (
     "raise --snapshot-retention if the kept snapshots span less than that period, or else give the backups more disk "
     "space; the archive then grows again. To accept its length, lower --snapshot-history"
 )
+OVERLAP_REMEDY: Final = (
+    "neither cluster gets the other's writes, so stop the older one. If that stop fails or this finding stays, stop "
+    "all servers, and start one with --restore and --restore-timeline instead of --auto-restore; see docs/containers.md"
+)
 REDACTED_DETAILS_HINT: Final = "For details, see the server's log, or run `dqlite-py status` as the cluster's root user"
 
 
@@ -101,7 +105,12 @@ def _of_destination(destination: BackupDestination) -> Iterator[tuple[_Problem, 
 
 def _of_stored_files(destination: BackupDestination, place: str) -> Iterator[tuple[_Problem, float]]:
     warning = partial(_Problem, severity=Severity.WARNING)
-    if destination.restore_error:
+    if destination.has_rival:
+        yield (
+            _Problem(f"another cluster continues the backups in {place}", OVERLAP_REMEDY, destination.restore_error),
+            0,
+        )
+    elif destination.restore_error:
         directory = without_markup(shlex.quote(place)) if destination.place else "DESTINATION"
         remedy = (
             "put back an intact copy that the server can read, or save a new snapshot with "

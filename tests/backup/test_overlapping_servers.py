@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -15,12 +16,14 @@ import pytest
 from dqlite_py.backup import claims, overlap
 from dqlite_py.backup.inventory import BackupLister
 from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.cli.main import main
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports
 from harness.processes import Cluster, eventually, run
 from harness.products import Dqlite, Options
 from tests.backup.ephemeral_servers import find_newest, stop_and_lose_data
 from tests.cluster.bootstrapping import WITHIN_S, bring_up, refusal_of
+from tests.kit.clients.scraping import scrape
 from tests.kit.requirements import Requirement, requires
 
 pytestmark = pytest.mark.dqlite_only
@@ -126,6 +129,71 @@ def test_an_overlap_fails_the_stop_and_each_start_until_an_operator_chooses(cont
     stop_and_lose_data(chosen)
     bring_up(third)
     assert keys_of(third) == {b"k1", b"k2"}
+
+
+def status(capsys, server):
+    """Return the exit code, the first destination's ``restore_error`` and the findings."""
+    code = main(["status", f"--endpoints={server.address.client}", "--output=json"])
+    printed = capsys.readouterr()
+    return code, json.loads(printed.out)[0]["backups"][0]["restore_error"], printed.err
+
+
+def stays_healthy(capsys, server, location):
+    """A damaged file with an old name causes only a note, which proves that the server has checked the destination."""
+    (marker := location / "scheduled-n9-1000000000.zip").write_bytes(b"damaged")
+    eventually(lambda: marker.name in status(capsys, server)[2], "the check of the files", WITHIN_S)
+    verdict = status(capsys, server)[:2]
+    marker.unlink()
+    return verdict == (0, None)
+
+
+@pytest.mark.process
+def test_status_fails_on_both_overlapping_servers_until_an_operator_chooses(container, tmp_path, capsys):
+    old, new, third = (container(tmp_path, CHANGES) for _ in range(3))
+    bring_up(old)
+    chosen = container(tmp_path, CHANGES, restore=choosing(tmp_path, old))
+    bring_up(new)
+    old.client.put(b"k", b"")
+    timelines = [f"{server.client.status().header.cluster_id:x}" for server in (old, new)]
+    for server in (old, new):
+        eventually(lambda server=server: status(capsys, server)[1], "the finding", WITHIN_S)
+        code, error, findings = status(capsys, server)
+        assert (code, [one in error for one in timelines]) == (1, [True, True])
+        assert "--restore-timeline" in findings
+        assert scrape(server).of("dqlite_backup_failing", operation="restore") == 1
+    assert [server.terminate(WITHIN_S) for server in (old, new)] == [1, 1]
+    for server in (chosen, third):
+        bring_up(server)
+        assert stays_healthy(capsys, server, tmp_path)
+        stop_and_lose_data(server)
+
+
+@pytest.mark.process
+def test_an_old_server_reports_its_replacement_before_it_has_saved_a_write(container, tmp_path, capsys):
+    old, new = container(tmp_path, SCHEDULE), container(tmp_path, SCHEDULE)
+    bring_up(old)
+    bring_up(new)
+    eventually(lambda: status(capsys, old)[0] == 1, "the finding", WITHIN_S)
+    assert f"{new.client.status().header.cluster_id:x}" in status(capsys, old)[1]
+    assert old.terminate(WITHIN_S) == 0
+    assert stays_healthy(capsys, new, tmp_path)
+
+
+@pytest.mark.process
+def test_successors_and_copies_that_an_operator_restores_are_no_overlap(container, tmp_path, capsys):
+    server = container(tmp_path, CHANGES)
+    bring_up(server)
+    for end in (server.kill, server.terminate):
+        server.client.put(b"k", b"")
+        end()
+        shutil.rmtree(server.address.directory)
+        bring_up(server)
+        server.hang_up()
+        assert stays_healthy(capsys, server, tmp_path)
+    bring_up(copy := container(tmp_path, CHANGES, restore=choosing(tmp_path, server)))
+    for one in (server, copy):
+        one.client.put(b"k", b"")
+        assert stays_healthy(capsys, one, tmp_path)
 
 
 @pytest.mark.process
