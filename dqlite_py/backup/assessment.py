@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from dqlite_py.backup import retention, storage
+from dqlite_py.backup import retention, segments, storage
 from dqlite_py.backup.encryption import KeyRequired
 from dqlite_py.backup.inventory import BackupInventory, Timeline, UnreadableSnapshot
 from dqlite_py.backup.segments import ArchiveSegment
@@ -40,10 +40,17 @@ class KnownBackups:
 
     _snapshots: dict[str, int] = field(default_factory=dict)  # indexes, by name
     _segments: dict[str, ArchiveSegment] = field(default_factory=dict)
+    _applied_index: int = 0  # reached by an earlier process; this one may still be replaying its log
 
-    def add_segments(self, segments: Iterable[ArchiveSegment]) -> None:
+    def add_segments(self, written: Iterable[ArchiveSegment]) -> None:
         """Remember segments that have been written."""
-        self._segments |= {one.name: one for one in segments if one.first_index <= one.last_index}
+        self._segments |= {one.name: one for one in written if one.first_index <= one.last_index}
+
+    def add_missing(self, missing: Mapping[str, int]) -> None:
+        """Remember the result of ``update`` in an earlier process."""
+        self.add_segments(filter(None, map(segments.parse_name, missing)))
+        self._snapshots |= {name: index for name, index in missing.items() if name not in self._segments}
+        self._applied_index = max(missing.values(), default=0)
 
     def update(self, timeline: Timeline, reached_index: int, applied_index: int) -> dict[str, int]:
         """Remember a listing, and return the last index of each missing file, by name.
@@ -51,7 +58,7 @@ class KnownBackups:
         A file is forgotten once it has expired or been replaced. ``reached_index`` is the end of the newest restore.
         """
         listed = {one.file.name for one in timeline.snapshots} | {one.name for one in timeline.segments}
-        chains = timeline.segment_chains()
+        chains, applied_index = timeline.segment_chains(), max(applied_index, self._applied_index)
         starts = {one.is_compressed: one.first_index for one in reversed(timeline.segments)}
 
         def is_needed(segment: ArchiveSegment) -> bool:

@@ -19,6 +19,7 @@ from dqlite_py.backup.encryption import AgeRecipients, parse_recipients
 from dqlite_py.backup.fingerprints import FINGERPRINTS_SUFFIX, Fingerprints
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.inventory import BackupInventory
+from dqlite_py.backup.missing_record import MISSING_SUFFIX, MissingRecord
 from dqlite_py.backup.mounts import MOUNT_FILES, MountGuard
 from dqlite_py.backup.recipients import ClusterRecipients
 from dqlite_py.backup.sampler import CommitSampler
@@ -90,7 +91,10 @@ class BackupService:
                     destination, replica, self._sampler, reclaimer, clock, self._retain_log, revisions
                 )
                 self._archivers.append(archiver)
-        self._auditors = [BackupAuditor(one, replica, config.retention, clock, auto_restores) for one in destinations]
+        self._auditors: list[BackupAuditor] = []
+        for destination, setting in zip(destinations, MOUNT_FILES, strict=False):
+            missing = MissingRecord(destination.location, Path(member.data_dir, setting + MISSING_SUFFIX))
+            self._auditors.append(BackupAuditor(destination, missing, replica, config.retention, clock, auto_restores))
         health.audit_requests += [auditor.refresh for auditor in self._auditors]
         for mirror in destinations[1:]:
             mirror.check_new_timeline = self._require_first_snapshot

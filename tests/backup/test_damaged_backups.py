@@ -145,6 +145,29 @@ def test_damage_is_found_after_a_restart_and_superseded_by_a_snapshot(tmp_path: 
     site.run(script, 5)
 
 
+@pytest.mark.parametrize("record", ["intact", "damaged"])
+def test_a_missing_file_is_reported_after_a_restart_until_it_returns(tmp_path: Path, record: str) -> None:
+    site, away, stored = Site(tmp_path), tmp_path / "away", tmp_path / "snapshot-dir.missing"
+    site.run(lambda: site.write(3), 30)
+    lost, site.member.compacted_index = site.changes()[-2], site.member.applied_index  # the log cannot replace it
+
+    async def lose() -> None:
+        assert (await site.verdict(), stored.exists()) == (AuditResult(), False)
+        lost.rename(away)
+        assert lost.name in (await site.verdict()).restore_error
+
+    async def put_back() -> None:
+        verdict = await site.verdict()
+        assert (lost.name in verdict.restore_error + verdict.older_damage) == (record == "intact")
+        away.rename(lost)
+        assert await site.verdict() == AuditResult()
+
+    site.run(lose, 4)
+    if record == "damaged":
+        os.truncate(stored, 10)
+    site.run(put_back, 4)
+
+
 def test_a_lost_sidecar_is_reported(tmp_path: Path) -> None:
     site = Site(tmp_path, encrypts=True)
 
