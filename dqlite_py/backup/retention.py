@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -56,12 +56,11 @@ def expired_snapshots(
     counts: Counter[str] = Counter()
     to_delete, previous = [], None
     confirmed_age_s, later_s = 0.0, now_s
-    for snapshot in sorted(snapshots, key=lambda snapshot: snapshot.recency_key(now_s), reverse=True):
+    for snapshot, age_s in reversed(list(_with_ages(snapshots, now_s))):
         kind = _kind(snapshot)
         if previous is not None and _is_same_round(snapshot, previous):
             continue
         is_only_good = not counts["regular"] and not counts["base"]
-        age_s = now_s - snapshot.origin.unix_time_s if snapshot.origin.has_reliable_time else 0.0
         if policy.max_age_s and snapshot.origin.has_reliable_time:
             confirmed_age_s += _confirmed_interval_s(snapshot.origin.unix_time_s, later_s, policy)
             later_s = snapshot.origin.unix_time_s
@@ -73,6 +72,19 @@ def expired_snapshots(
             counts[kind] += 1
             previous = snapshot
     return to_delete
+
+
+def _with_ages(snapshots: Iterable[ListedSnapshot], now_s: float) -> Iterator[tuple[ListedSnapshot, float]]:
+    """Yield snapshots in log order with their ages, which are 0 if they are unknown.
+
+    Even if its clock was behind, a snapshot is not older than one that precedes it in the log.
+    """
+    earlier_s = 0.0
+    for snapshot in sorted(snapshots, key=lambda snapshot: snapshot.recency_key(now_s)):
+        saved_s = max(snapshot.origin.unix_time_s, earlier_s)
+        yield snapshot, now_s - saved_s if snapshot.origin.has_reliable_time else 0.0
+        if snapshot.has_trusted_time and saved_s <= now_s:
+            earlier_s = saved_s
 
 
 def _confirmed_interval_s(earlier_s: float, later_s: float, policy: RetentionPolicy) -> float:

@@ -1,12 +1,15 @@
-"""What ``snapshot prune`` reports when it deletes nothing."""
+"""What ``snapshot prune`` keeps, and what it reports when it deletes nothing."""
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
 
+from dqlite_py.backup.snapshot_file import SnapshotOrigin
 from dqlite_py.cli.main import main
+from tests.backup.fake_member import CLUSTER, write_empty_snapshot
 from tests.backup.snapshots import save_earlier
 
 
@@ -34,3 +37,20 @@ def test_prune_explains_nothing_if_it_deletes(tmp_path: Path, capsys: pytest.Cap
         save_earlier(tmp_path, "a-n1", unix_s)
     assert main(["snapshot", "prune", f"--dir={tmp_path}", "--retention=1"]) == 0
     assert capsys.readouterr() == ("deleted a-n1-7.zip\n", "")
+
+
+@pytest.mark.parametrize(
+    ("ages_days", "kept"),
+    [([3, 9000, 1], [0, 1, 2]), ([40, 9000, 3, 9000, 1], [2, 3, 4]), ([50, 40], [1])],
+    ids=["after-a-young-one", "after-an-old-one", "all-old"],
+)
+def test_a_snapshot_is_not_older_than_one_before_it_in_the_log(
+    tmp_path: Path, ages_days: list[int], kept: list[int]
+) -> None:
+    paths = []
+    for number, age_days in enumerate(ages_days):
+        unix_s = int(time.time()) - age_days * 86400 + 10 * number
+        paths.append(path := tmp_path / f"a-n1-{unix_s}.zip")
+        write_empty_snapshot(path, SnapshotOrigin("", CLUSTER, 10 + number, 1, unix_s))
+    assert main(["snapshot", "prune", f"--dir={tmp_path}", "--max-age=720h"]) == 0
+    assert [number for number, path in enumerate(paths) if path.exists()] == kept
