@@ -88,8 +88,7 @@ def _select_undo(past: Past, selections: Sequence[Selection]) -> tuple[Choice, C
         require_only_damage(loader.failures)
     report.warn_of_unread_backups(loader)
     report.warn_of_start(log, asked)
-    if given or not undos or is_uncertain:
-        report.warn_of_gaps(log, given or whole)
+    report.warn_of_gaps(log, given or whole, is_dated=bool(undos) and not (given or is_uncertain))
     if not undos:
         return Choice([], absent, log.context(asked), asked, asked, log.name, "the command"), log
     for undo in undos:

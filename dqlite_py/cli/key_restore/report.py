@@ -89,13 +89,14 @@ def warn_of_start(log: ChangeLog, period: Span) -> None:
         say(f"The history begins with revision {first}, written {describe_time(log.times.of(first))}.")
 
 
-def warn_of_gaps(log: ChangeLog, period: Span) -> None:
-    """Say for which parts of a period the sources have no changes."""
+def warn_of_gaps(log: ChangeLog, period: Span, *, is_dated: bool = False) -> None:
+    """Say for which parts of a period the sources have no changes. ``is_dated``: none to undo lies in those parts."""
     if gaps := [one for one in log.gaps if one.first <= period.last and period.first <= one.last]:
         when = log.when(Span(gaps[0].first, gaps[-1].last))
+        undated = "Deletions in a gap cannot be dated, and their keys return as they were in the backup before it. "
         say(
-            f"Warning: the history has {'gaps' if gaps[1:] else 'a gap'} {when}. Deletions in a gap cannot be dated, "
-            "and their keys return as they were in the backup before it. Keys that existed only in a gap are not found."
+            f"Warning: the history has {'gaps' if gaps[1:] else 'a gap'} {when}. {'' if is_dated else undated}"
+            "A key that was created and deleted within a gap is not found, or returns in an earlier version."
         )
 
 

@@ -213,6 +213,21 @@ def test_no_version_is_written_from_before_a_gap_that_another_member_can_fill(tm
         assert (report.listed("restored"), "unreachable" in report.errors) == (["a/1"], False)
 
 
+def test_a_gap_after_the_undone_deletion_is_named_because_it_may_hide_a_later_version(tmp_path, capsys):
+    with Cluster(Dqlite(), 1) as servers:
+        client, at = servers.start().members[0].client, endpoints(servers.members)
+        run = partial(run_restore, capsys, "--prefix=a/", f"--dir={tmp_path}", at)
+        client.put(b"a/1", b"first")
+        client.delete(b"a/1")
+        snapshot("save", f"--dir={tmp_path}", at)
+        client.put(b"a/1", b"second")
+        client.delete(b"a/1")
+        assert "gap" not in run("--dry-run").errors
+        forget_history(client)
+        report = run()
+        assert (report.code, values(client), "gap" in report.errors) == (0, {b"a/1": b"first"}, True)
+
+
 def test_temporary_files_hold_neither_status_updates_nor_sql_databases(tmp_path):
     def application(spec, status):
         fields = {"apiVersion": "a.test/v1", "kind": "App", "metadata": {}, "spec": spec}
