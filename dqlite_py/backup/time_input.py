@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 import time
+from collections.abc import Sequence
 from datetime import datetime, timedelta
+from itertools import takewhile
 from typing import Final
 
 from dqlite_py.backup.inventory import format_time
@@ -16,6 +19,8 @@ _TYPED: Final = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 _MAX_IMPLIED_AGE_S: Final = 12 * 3600
+_TIME_OPTIONS: Final = ("--since", "--before", "--until")
+_LATER_WORD: Final = re.compile(r"\d\d?:\d\d[\d:.,+Z-]*|UTC|GMT|[+-]\d\d:?\d\d", re.ASCII)  # of a time
 
 
 def parse_time(text: str, now_s: float | None = None) -> float:
@@ -41,6 +46,21 @@ def parse_time(text: str, now_s: float | None = None) -> float:
             "as in 2026-10-25 02:30+02:00"
         )
     return unix_s
+
+
+def unquoted_time_advice(words: Sequence[str]) -> str:
+    """Return a message for users if the shell has split the time of an option into several words; otherwise "".
+
+    A word that names a file is an argument of its own.
+    """
+    for position, word in enumerate(words):
+        option, equals, value = word.partition("=")
+        following = [*([value] if equals else []), *words[position + 1 :]]
+        if option in _TIME_OPTIONS and following:
+            rest = list(takewhile(lambda one: _LATER_WORD.fullmatch(one) and not os.path.exists(one), following[1:]))
+            if rest and _TYPED.fullmatch(text := " ".join([following[0], *rest])):
+                return f"a time that contains a space needs quotes: write {option} '{text}'"
+    return ""
 
 
 def describe_moment(unix_s: float) -> str:

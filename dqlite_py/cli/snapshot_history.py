@@ -12,10 +12,10 @@ from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options
 from dqlite_py.cli.key_restore.options import KeyRestoreOptions, selection_options, validate_selection
 from dqlite_py.cli.service_backups import find_snapshot
-from dqlite_py.cli.snapshot_options import DIRECTORY_OPTION, IDENTITY_OPTION, TIMELINE_OPTION, warn
+from dqlite_py.cli.snapshot_options import DIRECTORY_OPTION, IDENTITY_OPTION, TIMELINE_OPTION, SourceCommand, warn
 
 
-@click.command("history")
+@click.command("history", cls=SourceCommand)
 @click.argument("path", metavar="[SOURCE]", default="")
 @selection_options
 @click.option(

@@ -11,7 +11,7 @@ import click
 
 from dqlite_py.backup.encryption import AgeIdentities, AgeRecipients, load_identities, parse_recipients
 from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.backup.time_input import describe_moment, parse_time
+from dqlite_py.backup.time_input import describe_moment, parse_time, unquoted_time_advice
 from dqlite_py.config.declaration import ENV_PREFIX
 from dqlite_py.config.misspellings import Misspelling, misspelled_variables
 from dqlite_py.system.escaping import printable
@@ -71,6 +71,16 @@ TIMELINE_OPTION = click.option(
     callback=lambda _context, _parameter, text: _timeline(text),
     help="Cluster id to use, if the directory has backups of several clusters.",
 )
+
+
+class SourceCommand(click.Command):
+    """A command with an optional SOURCE, which would otherwise take the second word of an unquoted time."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the command line. Raises click.UsageError."""
+        if advice := unquoted_time_advice(args):
+            raise click.UsageError(advice, ctx)
+        return super().parse_args(ctx, args)
 
 
 def recovery_target_options(function: Callable[..., None]) -> Callable[..., None]:

@@ -15,6 +15,7 @@ from dqlite_py.cli.service_backups import find_snapshot
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
     IDENTITY_OPTION,
+    SourceCommand,
     recovery_target_options,
     warn,
 )
@@ -33,7 +34,7 @@ _OPTIONS_BY_JOB: Final = {
 }
 
 
-class _RestoreCommand(click.Command):
+class _RestoreCommand(SourceCommand):
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the options by job."""
         options = (one for one in self.get_params(ctx) if isinstance(one, click.Option))

@@ -9,8 +9,10 @@ from functools import partial
 
 import pytest
 
+from dqlite_py.backup.snapshot_file import write_snapshot
 from dqlite_py.cli.main import main
 from dqlite_py.kubernetes.keys import bootstrap_key
+from tests.backup.snapshots import ORIGIN, keyspace
 from tests.cli.key_restore.memory_cluster import LEASE
 from tests.cli.key_restore.stored_objects import (
     SHOP,
@@ -271,3 +273,23 @@ def test_the_understood_time_is_printed_beside_json_and_a_number_like_a_date_is_
     assert (len(report.changes), "2020-01-04T14:02:00Z" in report.errors) == (1, True)
     for number, is_questioned in ((20270104, True), (1799071320, True), (1000000007, False)):
         assert (f"{number} is a revision" in cluster.history(f"--since={number}").errors) == is_questioned
+
+
+@pytest.mark.parametrize(
+    ("command", "words", "advice"),
+    [
+        ("history", "--since yesterday 14:02", "--since 'yesterday 14:02'"),
+        ("restore", "--since=14:02 UTC --prefix=a", "--since '14:02 UTC'"),
+        ("restore", "--prefix=a --before 2026-06-01 14:02 -08:00", "--before '2026-06-01 14:02 -08:00'"),
+        ("restore", "backup --database=shop --until 2026-06-01 14:02:07", "--until '2026-06-01 14:02:07'"),
+    ],
+)
+def test_an_unquoted_time_is_refused_with_its_quoted_form(cluster, command, words, advice):
+    report = cluster.restore(*words.split(), command=command)
+    assert (report.code, advice in report.errors, "means" in report.errors) == (2, True, False)
+
+
+def test_a_source_that_is_named_like_a_time_may_follow_a_day(cluster, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_snapshot("14:02", ORIGIN, [keyspace(tmp_path / "etcd")])
+    assert cluster.history("--since", "yesterday", "14:02").code == 0
