@@ -1,7 +1,8 @@
 """Checks that read a backup before a restore writes anything.
 
 A supervisor repeats a failed start without end. A restore that found damage, a missing key or a lack
-of space only while unpacking would write all of the data each time. Everything here blocks.
+of space only while unpacking would write all of the data each time. A backup in a bucket is
+not read in advance, because a second download can take hours. Everything here blocks.
 """
 
 from __future__ import annotations
@@ -24,6 +25,10 @@ from dqlite_py.vfs import frames
 
 _MEMBER_FILES_BYTES = 2 << 20  # for a new member's first log segment and its state files
 _CHECKSUMS_DIVISOR = 512  # two files have 4 bytes for each page of 4 KiB
+
+
+class NotEnoughSpace(SnapshotRefused):
+    """The disk is too small for a restore. Another backup file would not help."""
 
 
 def read_verified_manifest(
@@ -71,14 +76,17 @@ def measure_replay(reader: TimelineReader, base: SnapshotManifest, last: int, ti
 
 
 def require_space(path: str, data_bytes: int, directory: str) -> None:
-    """Raise SnapshotRefused unless there is room to restore the snapshot ``path`` to ``data_bytes`` of databases."""
-    needed_bytes = data_bytes + data_bytes // _CHECKSUMS_DIVISOR + _MEMBER_FILES_BYTES
-    if _is_encrypted(path):
-        needed_bytes += storage.file_size(path)  # for the decrypted file
+    """Raise NotEnoughSpace unless there is room to restore the snapshot ``path`` to ``data_bytes`` of databases."""
+    require_free_bytes(path, data_bytes, directory, storage.file_size(path) if _is_encrypted(path) else 0)
+
+
+def require_free_bytes(path: str, data_bytes: int, directory: str, decrypted_bytes: int = 0) -> None:
+    """Do the check of ``require_space`` without reading ``path``. ``decrypted_bytes`` are yet to be written."""
+    needed_bytes = data_bytes + data_bytes // _CHECKSUMS_DIVISOR + _MEMBER_FILES_BYTES + decrypted_bytes
     with storage.translate_os_errors(f"cannot measure the free space to restore {path}"):
         free_bytes = shutil.disk_usage(directory).free
     if free_bytes < needed_bytes:
-        raise SnapshotRefused(
+        raise NotEnoughSpace(
             reason=f"not enough disk space in {directory} to restore {path}: {(needed_bytes >> 20) + 1} MiB "
             "needed. Free some space and retry."
         )

@@ -170,11 +170,11 @@ def stage_backup(
 ) -> StagedDatabases:
     """Unpack and verify a backup in a data directory that has no member yet.
 
-    The backup is checked first, and the directory needs space for only one copy of the data. Blocks,
+    A local backup is checked first, and the directory needs space for only one copy of the data. Blocks,
     and calls the progress callback ``tick``. On failure, removes its files and raises SnapshotRefused.
     """
     # Imported lazily, because most servers never restore.
-    from dqlite_py.backup import preflight, rewind, scratch
+    from dqlite_py.backup import preflight, rewind, s3, scratch
     from dqlite_py.backup.targets import RecoveryTarget
 
     scratch.remove_abandoned(datadir.path)  # the files of a killed restore must not count as used space
@@ -186,9 +186,15 @@ def stage_backup(
             source.warn_if_stale(origin)
             return _stage(datadir, disk, origin, sources, _move, revisions, tick)
     if target == RecoveryTarget():  # any other target is refused below
-        manifest = preflight.read_verified_manifest(source.path, source.identities, tick, datadir.path)
-        preflight.require_space(source.path, sum(one.size_bytes for one in manifest.databases), datadir.path)
+        data_bytes = 0
+        if not s3.is_s3_url(source.path):
+            manifest = preflight.read_verified_manifest(source.path, source.identities, tick, datadir.path)
+            data_bytes = sum(one.size_bytes for one in manifest.databases)
+        preflight.require_space(source.path, data_bytes, datadir.path)
     with source.open_snapshot(datadir.path, tick) as archive:
+        preflight.require_free_bytes(
+            source.path, sum(one.size_bytes for one in archive.manifest.databases), datadir.path
+        )
         return stage_snapshot(datadir, disk, archive, revisions, tick)
 
 

@@ -95,7 +95,7 @@ def rebuild_databases(
 ) -> Iterator[tuple[SnapshotOrigin, list[DatabaseSource]]]:
     """Yield the state at ``target`` as unsynced files below ``parent``, which the caller may move away.
 
-    The default target is the newest undamaged state. The backups and the free space are checked
+    The default target is the newest undamaged state. The free space and local backups are checked
     before any file is written. Blocks; raises SnapshotRefused.
     """
     recovery = _plan(location, target, identities, warn, accepts_older=True)
@@ -244,7 +244,14 @@ def _best_state(recovery: _Recovery, parent: str, tick: Tick, *, checks_first: b
         if not checks_first or _passes_preflight(recovery, base, parent, tick):
             with scratch.temporary_directory(parent) as directory:
                 state = replay_from_snapshot(
-                    reader, base, last, target.revision, directory, tick, is_target=base == point.snapshot
+                    reader,
+                    base,
+                    last,
+                    target.revision,
+                    directory,
+                    tick,
+                    is_target=base == point.snapshot,
+                    checks_space=checks_first,
                 )
                 if state is not None and _is_target_history(recovery, base, state):
                     _require_target(reader, state, target, last, is_lenient)
@@ -261,9 +268,13 @@ def _best_state(recovery: _Recovery, parent: str, tick: Tick, *, checks_first: b
 def _passes_preflight(recovery: _Recovery, base: ListedSnapshot, parent: str, tick: Tick) -> bool:
     """Read ``base`` and the changes after it, and return whether it is usable. If not, skip it.
 
-    Raises SnapshotRefused if the replay would end too early, or would not fit in ``parent``.
+    In a bucket, only the replay reads them. Raises SnapshotRefused if the replay would end too
+    early, or would not fit in ``parent``.
     """
     reader, target, point, is_lenient = recovery
+    if s3.is_s3_url(reader.location):
+        preflight.require_free_bytes(base.file.path, 0, parent, base.file.size_bytes * base.summary.is_encrypted)
+        return True
     last = point.last_index if target.revision is None else base.origin.index  # only a replay finds a revision
     try:
         manifest = preflight.read_verified_manifest(base.file.path, reader.identities, tick, parent)
@@ -331,6 +342,7 @@ def replay_from_snapshot(
     tick: Tick,
     *,
     is_target: bool = False,
+    checks_space: bool = False,
 ) -> LogReplayer | None:
     """Unpack the snapshot ``base``, replay archived log entries on it, and return the resulting
     state.
@@ -338,16 +350,21 @@ def replay_from_snapshot(
     The replay stops at log index ``last``, at the etcd revision ``revision`` or at a gap in the
     archive, whichever comes first. If the snapshot is damaged or the entries do not fit it,
     ``reader`` stops using it and None is returned. A snapshot that ``is_target`` itself need not
-    fit the archive.
+    fit the archive. With ``checks_space``, raises NotEnoughSpace before it unpacks a snapshot that does not fit.
     """
     state = None
     try:
         with SnapshotFileReader(base.file.path, reader.identities, scratch_dir=directory) as snapshot:
+            if checks_space:
+                databases = snapshot.manifest.databases[: 1 if reader.is_keyspace_only else None]
+                preflight.require_free_bytes(base.file.path, sum(one.size_bytes for one in databases), directory)
             state = LogReplayer(snapshot, directory, tick, is_keyspace_only=reader.is_keyspace_only)
         if not is_target:
             _require_same_history(reader, base, state)
         if base.origin.index < last:
             _replay(reader, state, base.origin.first_replay_index, last, revision, tick)
+    except preflight.NotEnoughSpace:
+        raise
     except SnapshotRefused as error:
         tick()  # raises if the cause was a cancellation
         reader.skip_unusable_file(base, error if state is None else _misfit(base, error))

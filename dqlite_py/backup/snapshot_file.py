@@ -513,9 +513,12 @@ class SnapshotFileReader:
         """Close the file."""
         self._raw_file.close()
 
-    def verify(self) -> None:
-        """Read every database, and raise SnapshotRefused unless it matches the manifest."""
-        for database in self.manifest.databases:
+    def verify(self, *, skips_keyspace: bool = False) -> None:
+        """Read every database, and raise SnapshotRefused unless it matches the manifest.
+
+        ``extract`` verifies too, so a caller that extracts the keyspace can skip it here.
+        """
+        for database in self.manifest.databases[skips_keyspace:]:
             for _ in self._chunks(database):
                 pass
 

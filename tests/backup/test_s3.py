@@ -6,6 +6,7 @@ import json
 import os
 import random
 import re
+import shutil
 import socket
 import sqlite3
 import ssl
@@ -36,6 +37,7 @@ from harness.pki import Authority
 from harness.ports import free_ports
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Dqlite, Options
+from tests.backup.archives import wait_recoverable
 from tests.backup.destination_model import Crash, DestinationModel, new_key
 from tests.backup.s3_proxy import FAULTS, FaultInjectingProxy
 from tests.backup.snapshots import ORIGIN, keyspace
@@ -531,6 +533,82 @@ def test_an_idle_cluster_sends_no_requests_and_its_idle_time_is_recovered_later(
         if size > 1:
             members[0].kill()  # of the members that archive, the one with the first name stays active
             assert put_and_rest(cluster.wait_leader()) == revision_at(None)
+
+
+@pytest.fixture(scope="module", params=["plain", "encrypted"])
+def backups(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
+    """A directory with 4 MiB in its newest snapshot, and as much in the changes after it."""
+    root, identity = tmp_path_factory.mktemp("backups"), pyrage.x25519.Identity.generate()
+    (root / "key").write_text(str(identity))
+    keys = [str(identity.to_public())] * (request.param == "encrypted")
+    flags = (
+        f"--snapshot-dir={root}/files",
+        "--snapshot-changes=200ms",
+        *(f"--snapshot-recipients={one}" for one in keys),
+    )
+    with Cluster(Dqlite(), 1, options=Options(extra=flags)) as cluster:
+        (member,) = cluster.start().members
+        for number in range(8):
+            member.client.put(b"%d" % number, os.urandom(1 << 20))
+            if number == 3:
+                wait_recoverable(member, root / "files")
+                words = [f"--dir={root}/files", f"--endpoints={member.address.client}"]
+                assert main(["snapshot", "save", *words, *(f"--recipient={one}" for one in keys)]) == 0
+        wait_recoverable(member, root / "files")
+    (snapshot,) = (one.name for one in (root / "files").glob("on-demand-*") if one.suffix != ".json")
+    return SimpleNamespace(files=root / "files", snapshot=snapshot, identity=f"--identity={root}/key")
+
+
+def upload(directory: Path, place: str) -> None:
+    for path in directory.iterdir():
+        storage.store_bytes(f"{place}/{path.name}", [path.read_bytes()])
+
+
+def restored_key_count(data_dir: Path) -> int:
+    (path,) = data_dir.rglob("etcd.sqlite")
+    with snapshot_file.open_immutable(str(path)) as keyspace:
+        return keyspace.execute("SELECT count(*) FROM revisions").get
+
+
+@pytest.mark.parametrize("key_count", [4, 8], ids=["snapshot", "archive"])
+def test_a_restore_downloads_its_data_once(
+    proxy: FaultInjectingProxy, place: str, backups: SimpleNamespace, tmp_path: Path, key_count: int
+) -> None:
+    upload(backups.files, place)
+    source, proxy.response_bytes = place if key_count == 8 else f"{place}/{backups.snapshot}", 0
+    assert main(["snapshot", "restore", source, f"--data-dir={tmp_path}/new", backups.identity]) == 0
+    assert restored_key_count(tmp_path / "new") == key_count
+    assert proxy.response_bytes < 1.4 * (key_count << 20)
+
+
+def test_a_restore_from_a_bucket_skips_damage_and_leaves_nothing_if_it_fails(
+    place: str, backups: SimpleNamespace, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    upload(backups.files, place)
+    content = bytearray(storage.read_bytes(path := f"{place}/{backups.snapshot}"))
+    content[len(content) // 2] ^= 1
+    storage.store_bytes(path, [bytes(content)])
+    flags = f"--data-dir={tmp_path}/new", backups.identity
+    assert (main(["snapshot", "restore", path, *flags]), list(tmp_path.iterdir())) == (1, [])
+    capsys.readouterr()
+    assert main(["snapshot", "restore", place, *flags]) == 0
+    assert (restored_key_count(tmp_path / "new"), backups.snapshot in capsys.readouterr().err) == (8, True)
+
+
+def test_a_restore_from_a_bucket_does_not_download_what_it_cannot_store(
+    proxy: FaultInjectingProxy,
+    place: str,
+    backups: SimpleNamespace,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    upload(backups.files, place)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(free=5 << 20))
+    for source in (place, f"{place}/{backups.snapshot}"):
+        proxy.response_bytes = 0
+        assert main(["snapshot", "restore", source, f"--data-dir={tmp_path}/new", backups.identity]) == 1
+        assert ("MiB needed" in capsys.readouterr().err, proxy.response_bytes < 1 << 20) == (True, True)
 
 
 @pytest.mark.long

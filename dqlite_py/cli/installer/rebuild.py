@@ -62,7 +62,7 @@ def read_backup(facts: Facts) -> Cluster:
     # TMPDIR may be in memory, and the data's disk needs this space anyway.
     parent = str(next(filter(Path.is_dir, (settings.data_directory, *settings.data_directory.parents))))
     with storage.translate_os_errors(f"cannot write to {parent}"), source.open_snapshot(parent) as snapshot:
-        snapshot.verify()
+        snapshot.verify(skips_keyspace=True)
         prefixes = (kubernetes.K3S_BOOTSTRAP_PREFIX, _API_SERVERS_PREFIX, RECORD_KEY, NODES_PREFIX)
         values = read_keys(snapshot, prefixes, parent)
 

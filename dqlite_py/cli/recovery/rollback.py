@@ -133,7 +133,7 @@ class Rollback:
         with as_owner_of(directory), storage.translate_os_errors(f"cannot write to {directory}"):
             work = self._files.enter_context(scratch.temporary_directory(directory))
             with source.open_snapshot(work) as snapshot:
-                snapshot.verify()
+                snapshot.verify(skips_keyspace=self._machine.k3s is not None and not is_substitute)
                 manifest = snapshot.manifest
                 self._data_bytes = sum(one.size_bytes for one in manifest.databases)
                 preflight.require_space(snapshot.path, self._data_bytes, directory)
