@@ -23,7 +23,9 @@ from dqlite_py.config.settings import (
     PEER_TLS_PORT,
     SETTINGS,
     IneffectiveSettingNotice,
+    JoinConfig,
     MemberConfig,
+    SecurityConfig,
     ServerConfig,
     TlsConfig,
     TlsFlagWording,
@@ -81,6 +83,7 @@ def _load(
         values.update(_peer_urls_from_last_start(data_dir))
     sources.notices += _wrong_role_notices(sources, is_witness=values["witness"])
     sources.notices += _wildcard_notices(values)
+    sources.notices += _unused_value_notices(sources, values, data_dir)
     if (window := sources.find("downgrade-window")) is not None:
         reason = (
             "the previous release has the same data format, so a rollback is always possible (see docs/upgrading.md)"
@@ -139,6 +142,24 @@ def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[In
         reasons = {"witness-log-mib": "it applies only with --witness"}
     given = [(sources.find(name), reason) for name, reason in reasons.items()]
     return [IneffectiveSettingNotice(value.source, reason) for value, reason in given if value is not None]
+
+
+def _unused_value_notices(
+    sources: SettingSources, values: Mapping[str, Any], data_dir: str
+) -> Iterator[IneffectiveSettingNotice]:
+    """Yield notices for the values that only a cluster's creation or automatic TLS would use.
+
+    A default causes none, because etcd's sample configuration lists them.
+    """
+    token, validity = sources.find("initial-cluster-token"), sources.find("self-signed-cert-validity")
+    is_member = data_directory.has_member_data(data_dir)
+    if token and values["initial-cluster-token"] != JoinConfig().cluster_token and (is_member or values["server"]):
+        reason = "it applies only when a cluster is created; to change the secret, run `dqlite-py token rotate`"
+        yield IneffectiveSettingNotice(token.source, reason)
+    is_automatic = any(values[f"{port}auto-tls"] and not values[f"{port}cert-file"] for port in ("", "peer-"))
+    if validity and values["self-signed-cert-validity"] != SecurityConfig().self_signed_years and not is_automatic:
+        reason = "it applies only to the certificates that --auto-tls and --peer-auto-tls generate"
+        yield IneffectiveSettingNotice(validity.source, reason)
 
 
 def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> None:

@@ -75,6 +75,27 @@ def test_settings_for_the_other_role_get_a_notice(flags, unfit) -> None:
     assert [notice.setting for notice in load(flags, {}, {}).notices] == unfit
 
 
+@pytest.mark.parametrize(
+    ("flags", "has_data", "is_unused"),
+    [
+        ({"initial-cluster-token": "edge"}, False, False),
+        ({"initial-cluster-token": "edge"}, True, True),
+        ({"initial-cluster-token": "edge", "server": "http://127.0.0.1:2379"}, False, True),
+        ({"initial-cluster-token": "etcd-cluster"}, True, False),
+        ({"self-signed-cert-validity": "5"}, False, True),
+        ({"self-signed-cert-validity": "1"}, False, False),
+        ({"self-signed-cert-validity": "5", "auto-tls": "true"}, False, False),
+        ({"self-signed-cert-validity": "5", "peer-auto-tls": "true"}, True, False),
+        ({"self-signed-cert-validity": "5", "auto-tls": "true", "cert-file": "a", "key-file": "b"}, False, True),
+    ],
+)
+def test_an_unused_cluster_token_or_validity_gets_a_notice(flags, has_data, is_unused, tmp_path: Path) -> None:
+    if has_data:
+        (tmp_path / "identity.json").touch()
+    notices = load({**flags, "data-dir": str(tmp_path)}, {}, {}).notices
+    assert [notice.setting for notice in notices] == [f"--{next(iter(flags))}"] * is_unused
+
+
 def test_the_downgrade_window_is_accepted_with_a_notice() -> None:
     assert [notice.setting for notice in load({"downgrade-window": "24h"}, {}, {}).notices] == ["--downgrade-window"]
 
