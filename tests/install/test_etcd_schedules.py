@@ -42,6 +42,16 @@ def test_a_translated_interval_is_exact(interval: str, minutes: int) -> None:
     )
 
 
-@pytest.mark.parametrize("interval", ["0m", "45m", "90m", "1h30m", "5h", "48h", "336h", "30s", "1.5h"])
+@pytest.mark.parametrize(
+    ("interval", "minutes"), [("45m", 45), ("90m", 90), ("5h", 300), ("48h", 2880), ("336h", 20160)]
+)
+def test_an_approximated_interval_is_never_longer_and_causes_a_warning(interval: str, minutes: int) -> None:
+    schedule, has_warning = translate(f"@every {interval}")
+    times = islice(CronSim(schedule, datetime(2027, 1, 1)), 70)
+    assert max(later - earlier for earlier, later in pairwise(times)) <= timedelta(minutes=minutes)
+    assert has_warning
+
+
+@pytest.mark.parametrize("interval", ["0m", "1h30m", "30s", "1.5h"])
 def test_an_interval_that_cron_cannot_express_causes_a_warning(interval: str) -> None:
     assert translate(f"@every {interval}") == ("", True)

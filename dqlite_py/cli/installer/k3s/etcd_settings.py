@@ -21,6 +21,7 @@ from dqlite_py.config.parsing import parse_cron
 from dqlite_py.errors import InvalidSetting
 
 _SET: Final = "dqlite-py service set"
+_CRON: Final = "etcd-snapshot-schedule-cron"
 _PORTABLE_ARGUMENTS: Final = r"(quota-backend-bytes|max-request-bytes|max-txn-ops)=\d+"
 # Schedules by their interval in minutes. A cron step starts again each hour or day, so it must divide that period.
 _INTERVALS: Final = {minutes: f"*/{minutes} * * * *" for minutes in range(1, 60) if 60 % minutes == 0}
@@ -46,7 +47,7 @@ _CONSEQUENCES: Final = {
     "etcd-s3-skip-ssl-verify": "uploads fail unless the endpoint's CA is trusted, or is named with AWS_CA_BUNDLE in "
     "/etc/dqlite-py/environment",
     "etcd-snapshot-dir": f"choose a directory that the user dqlite-py can reach with `{_SET} --snapshot-dir DIR`",
-    "etcd-snapshot-schedule-cron": f"give a schedule of five fields to `{_SET} --snapshot-schedule`",
+    _CRON: f"give a schedule of five fields to `{_SET} --snapshot-schedule`",
 }
 
 
@@ -117,6 +118,8 @@ def translate(k3s: K3s, files: EtcdFiles, settings: Settings) -> Translation:
     warnings = [f"k3s's {name} stops working: {_CONSEQUENCES[name]}" for name in lost if name in _CONSEQUENCES]
     if others := [name for name in lost if name not in _CONSEQUENCES]:
         warnings.append(f"these settings of k3s stop working; see docs/flags.md: {', '.join(others)}")
+    if (schedule := _approximation(k3s.value(_CRON))) and not given.only("snapshot-schedule"):
+        warnings.append(f"k3s's {_CRON} has no exact equivalent, so backups follow the more frequent '{schedule}'")
     s3_ca = files.s3_ca if "AWS_CA_BUNDLE" in variables else ""
     return Translation(flags.words[len(given.words) :], variables, s3_ca, tuple(notes), tuple(warnings))
 
@@ -127,8 +130,8 @@ def _bucket_flag(flags: Flags) -> str:
 
 def _flags(k3s: K3s, files: EtcdFiles) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield each flag after the names of the settings that it replaces."""
-    if schedule := _schedule(k3s.value("etcd-snapshot-schedule-cron")):
-        yield ("etcd-snapshot-schedule-cron",), f"--snapshot-schedule={schedule}"
+    if schedule := _schedule(k3s.value(_CRON)) or _approximation(k3s.value(_CRON)):
+        yield (_CRON,), f"--snapshot-schedule={schedule}"
     names = [
         name
         for name in ("etcd-snapshot-retention", "etcd-s3-retention")
@@ -154,6 +157,13 @@ def _schedule(text: str) -> str:
         return parse_cron("snapshot-schedule", text.replace("?", "*"))
     except InvalidSetting:
         return ""
+
+
+def _approximation(text: str) -> str:
+    """Return a schedule whose gaps do not exceed an interval that ``_schedule`` cannot express, or ""."""
+    if _schedule(text) or not (match := re.fullmatch(r"@every +(\d+)([hm])", text)):
+        return ""
+    return _schedule(f"0 */{match[1]} * * *" if match[2] == "h" else f"*/{match[1]} * * * *")
 
 
 def _variables(k3s: K3s, files: EtcdFiles, layout: Layout) -> Iterator[tuple[tuple[str, ...], str, str]]:
