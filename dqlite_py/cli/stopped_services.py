@@ -43,7 +43,9 @@ def _explained(server: UnreachableServer) -> UnreachableServer:
                 if server.reason != CONNECTION_REFUSED_REASON:  # a running recovery listens at the server's port
                     return _recovery(server, layout) or server
                 directory = settings.data_directory
-                cause = _disk_fault(server, layout, directory) or _recovery(server, layout)
+                cause = (
+                    _disk_fault(server, layout, directory) or _recovery(server, layout) or _migration(server, layout)
+                )
                 return cause or _dismissal(server, layout, directory) or _last_failure(server, layout) or server
     return server
 
@@ -51,6 +53,16 @@ def _explained(server: UnreachableServer) -> UnreachableServer:
 def _recovery(server: UnreachableServer, layout: Layout) -> UnreachableServer | None:
     found = unfinished_recovery(layout)
     return UnreachableServer(server.target, found.problem, found.remedy) if found else None
+
+
+def _migration(server: UnreachableServer, layout: Layout) -> UnreachableServer | None:
+    """An installer that was killed during the import has left k3s stopped, and the service without a unit."""
+    from dqlite_py.cli.installer.k3s.migration import UNDO_COMMAND, unfinished_migration
+
+    if layout.unit_file.exists() or not unfinished_migration(layout):
+        return None
+    remedy = f"unless it still runs, complete it with `dqlite-py service install`, or reverse it with `{UNDO_COMMAND}`"
+    return UnreachableServer(server.target, "the migration of k3s is unfinished", remedy)
 
 
 def _last_failure(server: UnreachableServer, layout: Layout) -> UnreachableServer | None:

@@ -10,6 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from dqlite_py.cli.installer.k3s.configuration import Datastore
+from dqlite_py.cli.installer.k3s.migration import Migration
 from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.main import main
 from dqlite_py.cluster.dismissal import Dismissal, record_dismissal
@@ -71,3 +73,20 @@ def test_status_quotes_the_error_with_which_the_service_has_exited(
         Layout().flags_file.write_text(f"--cluster-init\n--listen-client-urls=http://{address}\n")
         assert main(["status", f"--endpoints={address}"]) == 1
     assert (status.removeprefix("failed: ") in capsys.readouterr().err) == status.startswith("failed")
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_status_names_the_commands_that_end_an_interrupted_migration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_finished: bool
+) -> None:
+    monkeypatch.setattr("dqlite_py.cli.installer.layout._ETC", tmp_path)
+    monkeypatch.setattr(Layout, "state", tmp_path)
+    monkeypatch.setattr(Layout, "unit_file", tmp_path / "dqlite-py.service")
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{unused.getsockname()[1]}"
+        Layout().settings_directory.mkdir()
+        Layout().flags_file.write_text(f"--cluster-init\n--listen-client-urls=http://{address}\n")
+        Migration(Datastore.SQLITE, tmp_path, imports=True, is_finished=is_finished).save(Layout()).apply()
+        assert main(["status", f"--endpoints={address}"]) == 1
+    assert ("service undo-migration" in capsys.readouterr().err) != is_finished
