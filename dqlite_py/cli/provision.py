@@ -37,7 +37,7 @@ from dqlite_py.system.tls.self_signed import replace_files
 RETRY_DELAY_S: Final = 1.0
 MAX_JOIN_ATTEMPTS: Final = 15  # matches how long a server tries to join
 ADVICE_BY_FAILURE: Final = {
-    EnrollmentFailureReason.UNREACHABLE: "start that server, or list several servers with --server URL,URL",
+    EnrollmentFailureReason.UNREACHABLE: "start that server, check its firewall, or list more with --server URL,URL",
     EnrollmentFailureReason.WRONG_TOKEN: "print the current token with `dqlite-py service token` on a server",
     EnrollmentFailureReason.UNSUPPORTED: (
         "check that --server has the datastore's client port (2379 by default, not k3s's 6443). If it does, check "

@@ -47,7 +47,7 @@ CHALLENGE_TIMEOUT_S = 5.0  # any member responds immediately
 REDEEM_TIMEOUT_S = 12.0  # longer than the leader may take to admit
 JOIN_TIMEOUT_S = 15.0
 RETRY_INTERVAL_S = 0.25
-UNREACHABLE_HINT = "; start that server, or list more members with --server URL,URL"
+UNREACHABLE_HINT = "; start that server, check its firewall, or list more members with --server URL,URL"
 CONNECTION_CLOSED_MESSAGE = (
     "the server closed the connection; check that --server names its client port (2379 by default), not its peer port"
 )

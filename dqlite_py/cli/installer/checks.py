@@ -154,7 +154,9 @@ def _check_cluster(facts: Facts) -> None:
         option = facts.settings.layout.option
         raise StartRefused(reason=f"{cluster.detail}; `dqlite-py service token{option}` prints the token on a server")
     elif cluster.contact is Contact.UNREACHABLE and facts.sets_up_k3s:  # its settings would be unknown
-        raise StartRefused(reason=f"cannot reach {servers}; start that server, or name another with --server URL")
+        raise StartRefused(
+            reason=f"cannot reach {servers}; start that server, check its firewall, or name another with --server URL"
+        )
 
 
 def _check_membership(facts: Facts, servers: str) -> None:
