@@ -18,6 +18,7 @@ from dqlite_py.cli.installer.layout import Program
 from dqlite_py.errors import StartRefused
 from dqlite_py.kubernetes.keys import bootstrap_key
 from harness import REPOSITORY
+from harness.processes import eventually
 from harness.systemd.k3s import CONFIG
 from harness.systemd.machine import INSTALL, UNITS, SystemdMachine, booted
 from tests.backup.destination_model import new_key
@@ -183,10 +184,10 @@ def test_a_refusal_of_a_new_k3s_on_old_data_says_how_to_start_over(config: dict[
         situation.decide()
 
 
-def test_the_proxy_is_stored_only_for_a_bucket_and_not_by_a_package_upgrade() -> None:
+def test_the_proxy_is_considered_only_for_a_bucket_and_not_by_a_package_upgrade() -> None:
     proxy = {"HTTPS_PROXY": "http://10.0.0.9:3128", "no_proxy": "localhost"}
     stored = [
-        situation.decide().choices.variables
+        situation.decide().choices.proxy
         for situation in (
             Situation(BUCKET, environment=proxy),
             Situation("--cluster-init", environment=proxy),
@@ -219,6 +220,16 @@ def test_a_k3s_that_exits_after_its_start_fails_the_command_and_status(machine: 
     assert "unknown flag: --mistyped" in refusal(machine, f"{INSTALL} --k3s")
     assert "unknown flag: --mistyped" in refusal(machine, "dqlite-py status")
     machine.check_output(f"sed -i /mistyped/d {CONFIG} && {INSTALL} --k3s && dqlite-py status")
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(("ending", "state"), [("stop", "inactive"), ("kill --signal=USR1", "failed")])
+def test_a_stop_that_ends_with_an_error_is_no_crash(ending: str, state: str, machine: SystemdMachine) -> None:
+    (machine.path / UNITS / "k3s.service").write_text("[Service]\nExecStart=/bin/sleep infinity\nKillSignal=USR1\n")
+    machine.check_output(f"systemctl daemon-reload && systemctl start k3s && systemctl {ending} k3s")
+    eventually(lambda: machine.run("systemctl is-failed k3s").returncode == 0, "the unit has failed")
+    script = "import health; print(health.observe('k3s.service').state)"
+    assert machine.check_output(f'cd dqlite_py/cli/installer/k3s && python3 -c "{script}"').strip() == state
 
 
 @pytest.mark.process

@@ -24,6 +24,9 @@ _KUBELET_MARK: Final = Path("/var/lib/rancher/k3s/agent/etc/crictl.yaml")
 _TOLERATED_EXITS: Final = 2  # k3s also exits by itself, for example after a change of its address
 _POLL_INTERVAL_S: Final = 0.5
 _LOG_BYTES: Final = 1 << 20
+_PROPERTIES: Final = ("ActiveState", "SubState", "NRestarts", "ActiveEnterTimestampMonotonic")
+# They occur in this order if a command stops the unit. In a crash, the process exits before the unit's state changes.
+_STOP_EVENTS: Final = tuple(f"{event}TimestampMonotonic" for event in ("ExecMainStart", "ActiveExit", "ExecMainExit"))
 _CAUSE: Final = re.compile(r"level=fatal|Shutdown request received: |unknown flag|^panic: ")
 
 
@@ -44,9 +47,12 @@ class Observation(NamedTuple):
 
 def observe(unit: str) -> Observation:
     """Return the current state of ``k3s.service`` or ``k3s-agent.service``. This does not wait."""
-    shown = _output("systemctl", "show", "-p", "ActiveState,SubState,NRestarts,ActiveEnterTimestampMonotonic", unit)
+    shown = _output("systemctl", "show", "-p", ",".join((*_PROPERTIES, *_STOP_EVENTS)), unit)
     values = dict(line.partition("=")[::2] for line in shown.splitlines())
     state = "restarting" if "auto-restart" in values.get("SubState", "") else values.get("ActiveState", "inactive")
+    started_us, left_us, exited_us = (int(values.get(name) or 0) for name in _STOP_EVENTS)
+    if state == "failed" and started_us < left_us < exited_us:  # a stop ended with an error code or a timeout
+        state = "inactive"
     ready_s = time.monotonic() - int(values["ActiveEnterTimestampMonotonic"]) / 1e6 if state == "active" else 0.0
     runs = ready_s >= _COMPONENT_WAIT_S or (ready_s >= SETTLE_S and _have_components_started(unit))
     return Observation(state, int(values.get("NRestarts") or 0), ready_s, runs)
