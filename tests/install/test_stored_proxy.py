@@ -1,67 +1,61 @@
-"""The installer keeps a shell's proxy for the service only if it does not cut the service off from its bucket."""
+"""The installer stores a shell's proxy only if the service needs it, and a dry run predicts that."""
 
 from __future__ import annotations
 
-import sys
-import threading
-from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, HTTPServer
-from pathlib import Path
+import json
 
 import pytest
 
-from dqlite_py.cli.installer import as_service
-from dqlite_py.cli.installer.credentials import environment_steps, store_variables
-from dqlite_py.cli.installer.flags import Flags
-from dqlite_py.cli.installer.layout import Layout, Program
-from dqlite_py.cli.installer.report import current_report, reporting
-from dqlite_py.cli.installer.settings import read_variables, resolve
-from dqlite_py.cli.installer.steps import carry_out
-from harness.ports import free_ports
-from tests.install.situations import TOKEN
+from harness.systemd.machine import INSTALL, SystemdMachine
+from tests.install.sandbox_paths import LONE
+from tests.install.small_bucket import CLOSED_URL, CREDENTIALS, START, URL
+from tests.kit.requirements import program
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.requires(program("curl", "curl"))]
+
+BACKUPS = f"{LONE} --snapshot-schedule=@yearly --snapshot-dir=s3://backups/edge"
 
 
-class SingleFileBucket(BaseHTTPRequestHandler):
-    """A bucket, or a proxy that leads to it, whose policy allows reading files but no listing."""
-
-    def do_GET(self) -> None:
-        self.send_response(200 if self.command == "HEAD" else 403)
-        self.send_header("Content-Length", "0")
-        self.end_headers()
-
-    def do_HEAD(self) -> None:
-        self.do_GET()
+def restarts(machine: SystemdMachine, variables: str) -> bool:
+    """Repeat the installation, and return whether it has restarted the service, as its dry run must predict."""
+    command = f"{variables} dqlite-py service install -o json"
+    predicted, actual = (json.loads(machine.check_output(f"{command} {words}")) for words in ("--dry-run", ""))
+    assert (predicted["changed"], predicted["restarts"]) == (actual["changed"], actual["restarts"])
+    return bool(actual["restarts"])
 
 
-@pytest.fixture
-def working_url() -> Iterator[str]:
-    with HTTPServer(("127.0.0.1", next(free_ports())), SingleFileBucket) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
+def stored_proxies(machine: SystemdMachine) -> list[str]:
+    return [
+        line for line in (machine.path / "etc/dqlite-py/environment").read_text().split() if "proxy" in line.lower()
+    ]
 
 
-@pytest.mark.parametrize("is_needed", [False, True])
-def test_a_restore_uses_the_proxy_only_if_it_leads_to_the_bucket(
-    is_needed: bool, working_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Layout, "settings_directory", tmp_path)
-    monkeypatch.setattr(Layout, "state", tmp_path)
-    monkeypatch.setattr(as_service, "usable_unit", lambda _: None)
-    monkeypatch.setattr(as_service, "has_systemd", lambda: False)
-    capture = as_service.capture  # only root may change its user and groups
-    monkeypatch.setattr(as_service, "capture", lambda *words, env, **_: capture(*words, env=env))
-    layout, closed_url = Layout(), f"http://127.0.0.1:{next(free_ports())}"
-    endpoint, proxy = (closed_url, working_url) if is_needed else (working_url, closed_url)
-    variables = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_ENDPOINT_URL": endpoint}
-    variables["AWS_EC2_METADATA_DISABLED"] = "true"
-    store_variables(layout.environment_file, variables)
-    layout.token_file.write_text(TOKEN)
-    words = ("--cluster-init", "--listen-client-urls=http://127.0.0.1:2379", "--restore=s3://backups/edge/a-1.zip")
-    with reporting(as_json=False, is_dry_run=False):
-        carry_out(environment_steps(resolve(layout, Flags(words)), {"HTTP_PROXY": proxy}), is_dry_run=False)
-        as_service.check_settings(resolve(layout, Flags(words), "127.0.0.1"), Program(Path(sys.prefix)), variables)
-        assert bool(current_report().changes) == is_needed
-    assert ("HTTP_PROXY" in read_variables(layout)) == is_needed
+def test_a_proxy_does_not_replace_a_route_that_works(machine: SystemdMachine) -> None:
+    machine.link_program()
+    machine.check_output(f"{START} && {CREDENTIALS} AWS_ENDPOINT_URL={URL} HTTP_PROXY={URL} {INSTALL} {BACKUPS}")
+    assert not restarts(machine, f"HTTP_PROXY={CLOSED_URL}")
+    machine.check_output("systemctl stop bucket")  # an outage is no reason for a proxy either
+    assert not restarts(machine, f"HTTP_PROXY={CLOSED_URL}")
+    assert stored_proxies(machine) == []
+
+
+def test_a_proxy_is_stored_and_replaced_if_only_it_leads_to_the_bucket(machine: SystemdMachine) -> None:
+    machine.link_program()
+    machine.check_output(f"{START} && {CREDENTIALS} AWS_ENDPOINT_URL={CLOSED_URL} http_proxy={URL} {INSTALL} {BACKUPS}")
+    assert not restarts(machine, f"http_proxy={URL}")
+    machine.check_output(f"sed -i '/proxy/s|{URL}|{CLOSED_URL}|' /etc/dqlite-py/environment")
+    machine.check_output("systemctl restart dqlite-py")
+    assert restarts(machine, f"HTTP_PROXY={URL}")
+    assert stored_proxies(machine) == [f'HTTP_PROXY="{URL}"']
+
+
+def test_a_restore_uses_a_proxy_that_it_needs(machine: SystemdMachine) -> None:
+    machine.install_successfully(LONE)
+    machine.check_output(
+        f"{START} && dqlite-py snapshot save /mnt/a.zip && curl -sS -T /mnt/a.zip {URL}/backups/a.zip && "
+        "dqlite-py service uninstall --data"
+    )
+    machine.link_program()
+    variables = f"{CREDENTIALS} AWS_ENDPOINT_URL={CLOSED_URL} HTTP_PROXY={URL}"
+    machine.check_output(f"{variables} {INSTALL} {LONE} --restore s3://backups/a.zip")
+    assert stored_proxies(machine) == [f'HTTP_PROXY="{URL}"']

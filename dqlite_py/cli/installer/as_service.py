@@ -6,38 +6,51 @@ import os
 import pwd
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from stat import S_ISREG
 
+from dqlite_py.cli.installer.choices import Choices
 from dqlite_py.cli.installer.credentials import store_variables
+from dqlite_py.cli.installer.flags import name_of
 from dqlite_py.cli.installer.installed import installed_settings, usable_unit
 from dqlite_py.cli.installer.layout import Layout, Program, has_systemd
-from dqlite_py.cli.installer.report import current_report
 from dqlite_py.cli.installer.settings import PREFIXES, Settings, read_variables
-from dqlite_py.cli.installer.steps import Step, capture, warn
+from dqlite_py.cli.installer.steps import Step, capture, say, warn
 from dqlite_py.cli.service_unit import default_environment
-from dqlite_py.config.inheritance import PROXY_VARIABLES, s3_variables
+from dqlite_py.config.inheritance import s3_variables
 from dqlite_py.errors import DqliteError, StartRefused
 
 
-def check_settings(settings: Settings, program: Program, earlier_variables: Mapping[str, str]) -> None:
-    """Run the server's own check, and repeat its warnings. Raises StartRefused.
-
-    A shell's proxy may be meant for other hosts, so it is discarded if only the earlier variables reach the bucket.
-    """
-    layout, words = settings.layout, [program.command, "server", "--check-config", *settings.command_line]
-    warnings = _run(layout, words)
-    proxy = {*s3_variables(settings.variables, PROXY_VARIABLES), *s3_variables(earlier_variables, PROXY_VARIABLES)}
-    earlier = {name: earlier_variables.get(name, "") for name in proxy}
-    is_new = not earlier.items() <= settings.variables.items()
-    if warnings and is_new and len(fewer := _run(layout, words, earlier)) < len(warnings):
-        store_variables(layout.environment_file, earlier)
-        if read_variables(layout) == earlier_variables:  # a repetition in such a shell has changed nothing
-            report = current_report()
-            report.changes = [text for text in report.changes if not text.endswith(f" in {layout.environment_file}")]
-        warnings = [*fewer, "the service does not use the given HTTP proxy, which does not lead to the bucket"]
-    for text in warnings:
+def check_settings(settings: Settings, program: Program) -> None:
+    """Run the server's own check, and repeat its warnings. Raises StartRefused."""
+    for text in _check(settings, program):
         warn(text)
+
+
+def store_proxy(choices: Choices, program: Program) -> Step:
+    """Return the step that stores the chosen proxy, which is needed only if the service reaches more buckets with it.
+
+    A shell's proxy may be temporary, or meant for other hosts, so it must not replace a route that works.
+    """
+    path, names = choices.settings.layout.environment_file, ", ".join(sorted(s3_variables(choices.proxy)))
+    prefixes = tuple(f"--{name_of(word)}: " for word in choices.settings.configured if "=s3://" in word.lower())
+
+    def bucket_faults(proxy: Mapping[str, str]) -> list[str]:
+        warnings = _check(choices.settings, program, {**choices.variables, **proxy})  # a dry run has stored nothing
+        return [text for text in warnings if text.startswith(prefixes)]
+
+    def is_needed() -> bool:
+        if not (faults := bucket_faults({})):
+            say(f"The service reaches S3 without the given {names}. To use a proxy anyway, set it in {path}.")
+        elif len(with_proxy := bucket_faults(choices.proxy)) < len(faults):
+            return True
+        else:
+            warn(f"the service does not use the given {names}, which would not help: {with_proxy[0]}")
+        return False
+
+    store = partial(store_variables, path, choices.proxy)
+    return Step(f"store {names} in {path}", store, is_needed=is_needed, files=[path])
 
 
 def first_snapshot(layout: Layout, program: Program) -> Step:
@@ -89,6 +102,10 @@ def _save(settings: Settings, program: Program) -> None:
     words += [f"--{name}={layout.settings_directory / one}" for name, one in files.items()]
     words += [f"--recipient={one}" for one in settings.configured.values("snapshot-recipients")]
     _run(layout, [*words, f"--endpoints={settings.local_url}"])
+
+
+def _check(settings: Settings, program: Program, changes: Mapping[str, str] | None = None) -> list[str]:
+    return _run(settings.layout, [program.command, "server", "--check-config", *settings.command_line], changes)
 
 
 def _run(layout: Layout, words: list[str], changes: Mapping[str, str] | None = None) -> list[str]:

@@ -22,6 +22,7 @@ from dqlite_py.system.address_choice import choose_address, is_ip_address
 
 DEFAULT_BACKUPS: Final = "--snapshot-schedule=0 */12 * * *"  # as with k3s's embedded etcd
 DEFAULT_HISTORY: Final = "--snapshot-history=48h"  # five snapshots of that schedule reach as far
+_PROXY_URLS: Final = "(?i:https?_proxy)"
 _UNSPECIFIC_HOSTS: Final = ("0.0.0.0", "::", "localhost", "127.0.0.1", "::1")  # noqa: S104
 
 
@@ -42,6 +43,7 @@ class Choices:
     activation: Activation
     translation: Translation
     variables: Mapping[str, str] = field(repr=False)  # those to store in the environment file
+    proxy: Mapping[str, str] = field(repr=False)  # further ones, to store only if a bucket needs them
 
 
 def choose(facts: Facts) -> Choices:
@@ -63,7 +65,7 @@ def choose(facts: Facts) -> Choices:
         settings = revised(settings, settings.saved, _address(facts))
     variables = _variables(facts, settings, translation)
     settings = replace(settings, variables={**settings.variables, **variables})  # some name files for the unit
-    return Choices(settings, choose_activation(facts), translation, variables)
+    return Choices(settings, choose_activation(facts), translation, variables, _proxy(facts, settings))
 
 
 def _gets_default_history(facts: Facts) -> bool:
@@ -104,22 +106,26 @@ def _translation(facts: Facts) -> Translation:
 def _variables(facts: Facts, settings: Settings, translation: Translation) -> dict[str, str]:
     if not settings.uses_bucket:
         return {}
-    given = s3_variables(facts.host.environment)
-    proxy = s3_variables(given, PROXY_VARIABLES)
-    has_proxy = s3_variables({**settings.variables, **proxy}, "(?i:https?_proxy)") or migration_of(facts)
-    # An upgrade's proxy is the package manager's, and NO_PROXY alone would restart the service for nothing.
-    if facts.command is Command.UPGRADE or not has_proxy:
-        given = {name: value for name, value in given.items() if name not in proxy}
-    else:  # a stored variable in lowercase would outrank a given one in uppercase
-        given = {name.swapcase(): "" for name in proxy if name.swapcase() in settings.variables} | given
+    given = s3_variables(facts.host.environment, r"AWS_\w*")
     known = {*settings.variables, *given}
-    known |= {name.swapcase() for name in known}
     known |= {"AWS_SESSION_TOKEN"} if "AWS_ACCESS_KEY_ID" in known else set()
     known |= {"AWS_ENDPOINT_URL_S3"} if "AWS_ENDPOINT_URL" in known else set()
     known |= {"AWS_REGION"} if "AWS_DEFAULT_REGION" in known else set()
-    k3s_proxy = s3_variables(facts.k3s.variables, PROXY_VARIABLES) if facts.k3s and migration_of(facts) else {}
-    defaults = {**k3s_proxy, **facts.inheritance.variables, **translation.variables}
+    defaults = {**facts.inheritance.variables, **translation.variables}
     return {key: value for key, value in defaults.items() if key not in known} | given
+
+
+def _proxy(facts: Facts, settings: Settings) -> dict[str, str]:
+    """Return the variables for the shell's proxy, or else for that of a migrating k3s, unless they are stored."""
+    if not settings.uses_bucket or facts.command is Command.UPGRADE:  # an upgrade's proxy is the package manager's
+        return {}
+    proxy = s3_variables(facts.host.environment, PROXY_VARIABLES)
+    if not s3_variables(proxy, _PROXY_URLS) and facts.k3s and migration_of(facts):
+        proxy = s3_variables(facts.k3s.variables, PROXY_VARIABLES)
+    if proxy.items() <= settings.variables.items() or not s3_variables({**settings.variables, **proxy}, _PROXY_URLS):
+        return {}
+    # A stored variable in lowercase would outrank a given one in uppercase.
+    return {name.swapcase(): "" for name in proxy if name.swapcase() in settings.variables} | proxy
 
 
 def _address(facts: Facts) -> str:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from dqlite_py.cli.installer import credentials, k3s_script, k3s_setup, restore, unit_steps, units
-from dqlite_py.cli.installer.as_service import check_settings, hand_over_sidecars
+from dqlite_py.cli.installer.as_service import check_settings, hand_over_sidecars, store_proxy
 from dqlite_py.cli.installer.choices import Activation, Choices, choose
 from dqlite_py.cli.installer.dependencies import install_extra, missing_extras
 from dqlite_py.cli.installer.facts import Command, Contact, Facts
@@ -125,9 +125,11 @@ def _preparation(facts: Facts, choices: Choices, copy_steps: list[Step]) -> Iter
         )
     if facts.service.has_data:
         yield hand_over_sidecars(settings)
+    if choices.proxy:
+        yield store_proxy(choices, program)
     yield Step(
         "check the settings with `dqlite-py server --check-config`",
-        partial(check_settings, settings, program, facts.settings.variables),
+        partial(check_settings, settings, program),
         is_needed=partial(_is_untested, facts, settings),
         is_change=False,
     )

@@ -49,12 +49,12 @@ def read_backup(facts: Facts) -> Cluster:
 
     A backup that needs a conversion or a missing package yields no facts. It is checked after its restore.
     """
-    settings = choose(facts).settings
+    settings = (choices := choose(facts)).settings
     path = settings.configured.value("restore")
     if missing_extras(settings, facts.host.optional_modules) or (os.path.isfile(path) and restore.foreign_format(path)):
         return Cluster()
     say(f"Checking {printable(path)}")
-    os.environ.update(s3_variables(settings.variables))
+    os.environ.update(s3_variables({**settings.variables, **choices.proxy}))
     flags = {name_of(word): word.partition("=")[2] for word in settings.configured.only("restore(-[a-z]+)?|data-dir")}
     source = build_restore_source(load({**flags, "cluster-init": True}, {}, {}), path)
     if source.target and source.target.unix_s is not None:
