@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import shutil
@@ -15,13 +16,15 @@ import pytest
 import yaml
 
 from deploy.ansible.plugins.module_utils.flags import flag_changes
+from deploy.ansible.plugins.plugin_utils.package_files import contents_sha256
 from deploy.ansible.plugins.plugin_utils.planning import Host, Machine, Refused, Software, plan
 from dqlite_py.cli.installer.arguments import parse_set
 from dqlite_py.cli.installer.flags import name_of
 from dqlite_py.cli.installer.k3s import health as k3s_health
 from dqlite_py.version import RELEASE
 from harness import REPOSITORY
-from tests.kit.requirements import require_module
+from tests.install.packages import PACKAGE_TOOLS, package_of_checkout
+from tests.kit.requirements import program, require_module
 
 COLLECTION = REPOSITORY / "deploy/ansible"
 SOFTWARE = Software(package="/files/dqlite-py_0.6.0_amd64.deb", k3s_version="v1", package_sha256="p")
@@ -102,16 +105,41 @@ def test_only_an_upgrade_replaces_the_software_of_a_member(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("recorded", "is_installed", "is_reported"), [("p", False, False), ("q", True, True), ("", True, False)]
+    ("recorded", "contents", "is_installed", "is_reported"),
+    [
+        ("p", ("c", "c"), False, False),
+        ("q", ("c", "c"), True, True),
+        ("", ("c", "c"), False, False),
+        ("", ("c", "d"), True, False),
+        ("", ("", ""), True, False),
+    ],
 )
-def test_an_upgrade_installs_a_package_unless_its_digest_is_recorded(
-    recorded: str, is_installed: bool, is_reported: bool
+def test_an_upgrade_installs_a_package_unless_the_machine_is_known_to_have_it(
+    recorded: str, contents: tuple[str, str], is_installed: bool, is_reported: bool
 ) -> None:
-    hosts = servers(replace(MEMBER, package_sha256=recorded), Machine())
+    member = replace(MEMBER, package_sha256=recorded, contents_sha256=contents[0])
+    hosts = servers(member, Machine(), software=replace(SOFTWARE, contents_sha256=contents[1]))
     assert plan("upgrade", hosts)["hosts"]["n1"]["needs_package"] == is_installed
     site = plan("site", hosts)  # another build of the same version does not prevent a join
     assert [needs["needs_package"] for needs in site["hosts"].values()] == [False, True]
     assert any("n1" in text and "k3s.upgrade" in text for text in site["notices"]) == is_reported
+
+
+@pytest.mark.long
+@pytest.mark.requires(*PACKAGE_TOOLS, program("rpm", "rpm"))
+def test_the_contents_of_a_package_have_the_digest_that_its_package_manager_reports(tmp_path: Path) -> None:
+    deb, rpm = (str(package_of_checkout(kind)) for kind in ("deb", "rpm"))
+    checksums = subprocess.check_output(["dpkg-deb", "--info", deb, "md5sums"])
+    assert contents_sha256(deb) == hashlib.sha256(checksums).hexdigest()
+    query = ["rpm", f"--dbpath={tmp_path}", "--query", "--queryformat=%{SHA256HEADER}", "--package", rpm]
+    assert contents_sha256(rpm) == subprocess.check_output(query, text=True)
+
+
+@pytest.mark.parametrize("name", ["a.deb", "a.rpm"])
+@pytest.mark.parametrize("content", [b"", b"<html>Not found</html>" * 4])
+def test_a_file_that_is_no_package_has_no_digest_of_its_contents(name: str, content: bytes, tmp_path: Path) -> None:
+    (tmp_path / name).write_bytes(content)
+    assert contents_sha256(str(tmp_path / name)) == ""
 
 
 @pytest.mark.parametrize("playbook", ["site", "upgrade", "reboot"])

@@ -12,6 +12,7 @@ from ansible.module_utils.parsing.convert_bool import boolean
 from ansible.plugins.action import ActionBase
 from ansible.utils.display import Display
 from ansible.utils.hashing import secure_hash
+from ansible_collections.dqlite_py.k3s.plugins.plugin_utils.package_files import contents_sha256
 from ansible_collections.dqlite_py.k3s.plugins.plugin_utils.planning import Host, Machine, Refused, Software, plan
 
 _FILES = ("package", "k3s_binary", "k3s_installer", "k3s_images")
@@ -68,7 +69,8 @@ def _software(variables: Mapping[str, Any]) -> Software:
             raise Refused(f"dqlite_py_{name}: {values[name]} is not the absolute path of a file on the control node")
     if values["k3s_binary"] and values["k3s_version"]:
         raise Refused("Set only one of dqlite_py_k3s_binary and dqlite_py_k3s_version")
-    return Software(**values, package_sha256=_sha256(values["package"]), k3s_sha256=_sha256(values["k3s_binary"]))
+    digests = {"package_sha256": _sha256(values["package"]), "k3s_sha256": _sha256(values["k3s_binary"])}
+    return Software(**values, **digests, contents_sha256=values["package"] and contents_sha256(values["package"]))
 
 
 @cache  # for the one task that this process runs

@@ -2,6 +2,7 @@
 
 A rebuilt package has the same version, and neither dpkg nor rpm keeps the digest of the file. A record
 therefore ties that digest to the checksums in the package database, so that any other installation voids it.
+Without a record, those checksums are compared with the ones in the file.
 """
 
 from __future__ import annotations
@@ -18,10 +19,8 @@ _VERSION_QUERIES = (
     ("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", "dqlite-py"),
     ("rpm", "--query", "--queryformat=installed %{VERSION}", "dqlite-py"),
 )
-_CHECKSUM_QUERIES = (
-    ("dpkg-query", "--control-show", "dqlite-py", "md5sums"),
-    ("rpm", "--query", "--dump", "dqlite-py"),
-)
+_CHECKSUMS_QUERY = ("dpkg-query", "--control-show", "dqlite-py", "md5sums")
+_HEADER_QUERY = ("rpm", "--query", "--queryformat=%{SHA256HEADER}", "dqlite-py")
 
 
 def installed_version(module: AnsibleModule) -> str:
@@ -41,7 +40,7 @@ def is_incomplete(module: AnsibleModule) -> bool:
 def installed_sha256(module: AnsibleModule) -> str:
     """Return the digest of the installed package's file, or "" if it is unknown."""
     file_digest, _, content_digest = read_text(_RECORD).strip().partition(" ")
-    return file_digest if content_digest == _content_digest(module) else ""
+    return file_digest if content_digest == contents_sha256(module) else ""
 
 
 def install(module: AnsibleModule, path: str) -> None:
@@ -51,11 +50,13 @@ def install(module: AnsibleModule, path: str) -> None:
     words = ["dpkg", "--install"] if path.endswith(".deb") else ["rpm", "--upgrade", "--oldpackage", "--replacepkgs"]
     module.run_command([*words, path], check_rc=True, expand_user_and_vars=False)
     _RECORD.parent.mkdir(parents=True, exist_ok=True)
-    _RECORD.write_text(f"{module.sha256(path)} {_content_digest(module)}\n")
+    _RECORD.write_text(f"{module.sha256(path)} {contents_sha256(module)}\n")
 
 
-def _content_digest(module: AnsibleModule) -> str:
-    return hashlib.sha256("".join(_query(module, _CHECKSUM_QUERIES)).encode()).hexdigest()
+def contents_sha256(module: AnsibleModule) -> str:
+    """Return the digest of the checksums that the package database has for the installed files, or ""."""
+    digests = [hashlib.sha256(text.encode()).hexdigest() for text in _query(module, [_CHECKSUMS_QUERY])]
+    return "".join(digests or _query(module, [_HEADER_QUERY]))
 
 
 def _query(module: AnsibleModule, queries: Sequence[Sequence[str]]) -> Iterator[str]:

@@ -32,6 +32,7 @@ def main() -> None:
         "has_program": bool(machine.find_program(module, "dqlite-py", required=False)),
         "package_version": package.installed_version(module),
         "package_sha256": package.installed_sha256(module),
+        "contents_sha256": package.contents_sha256(module),
         "is_package_incomplete": package.is_incomplete(module),
         "cluster_id": machine.identity(module, "cluster_id"),
         "has_cluster_init": bool({"--cluster-init", "--cluster-init=true"} & {*machine.saved_flags()}),

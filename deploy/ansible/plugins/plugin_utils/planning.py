@@ -23,6 +23,7 @@ class Machine:
     has_program: bool = False
     package_version: str = ""
     package_sha256: str = ""  # empty unless a playbook has recorded the package that is installed now
+    contents_sha256: str = ""  # of the installed package's checksums
     is_package_incomplete: bool = False
     cluster_id: str = ""  # empty if the member has no data
     has_cluster_init: bool = False
@@ -51,6 +52,7 @@ class Software:
     k3s_installer: str = ""
     k3s_images: str = ""
     package_sha256: str = ""
+    contents_sha256: str = ""  # empty if the package's file has no checksums
 
 
 @dataclass(frozen=True)
@@ -79,8 +81,12 @@ class Host:
     @property
     def may_lack_package(self) -> bool:
         """Whether the inventory names a package file that the inspected server is not known to have."""
-        is_named = self.is_server and bool(self.software.package)
-        return is_named and (self.has_other_version or self.software.package_sha256 != self.machine.package_sha256)
+        machine, software = self.machine, self.software
+        if not (self.is_server and software.package) or self.has_other_version:
+            return self.has_other_version
+        if machine.package_sha256:
+            return software.package_sha256 != machine.package_sha256
+        return not software.contents_sha256 or software.contents_sha256 != machine.contents_sha256
 
     @property
     def has_other_version(self) -> bool:
