@@ -10,6 +10,7 @@ import time
 from itertools import count
 from pathlib import Path
 
+from tests.compatibility import installations
 from tests.compatibility.campaign import KINDS, Campaign, kinds_of
 from tests.compatibility.manuals import Manual
 from tests.compatibility.versions import RELEASES, recording, sources
@@ -46,7 +47,8 @@ def generated_inputs(first_seed, minutes):
 def require_pages(manuals, pattern):
     if not any(manual.procedures(pattern) for manual in manuals.values()):
         sys.exit(f"no page with runnable commands matches {pattern}")
-    if reasons := [reason for one in PAGE_REQUIREMENTS if (reason := one.why_missing())]:
+    requirements = dict.fromkeys((*PAGE_REQUIREMENTS, *(installations.REQUIREMENTS if pattern == "*" else ())))
+    if reasons := [reason for one in requirements if (reason := one.why_missing())]:
         sys.exit(f"cannot run the manuals: {'; '.join(reasons)}. To leave them out, pass --pages=")
 
 
@@ -64,6 +66,8 @@ def main():
                 campaign.run_seed(record, seed, kinds)
         if runs_pages:
             campaign.run_pages(versions, manuals, options.pages)
+        if runs_pages and options.pages == "*":
+            campaign.run_installations(options.candidate)
     print(f"\n{campaign.summary()}")
     return int(bool(campaign.breaks or campaign.gaps()))
 

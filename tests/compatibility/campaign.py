@@ -6,15 +6,17 @@ from collections import Counter, defaultdict
 from dataclasses import replace
 from functools import partial
 
+from harness import released
 from tests.compatibility.costs import MEASURES
 from tests.compatibility.exceptions import cost_exception_for, exception_for
+from tests.compatibility.installations import PROCEDURES, record_procedure
 from tests.compatibility.logins import generate_transaction
 from tests.compatibility.manuals import record_blocks
 from tests.compatibility.reports import generate_migrations, generate_probes, generate_reports
 from tests.compatibility.shell_inputs import generate_codes, generate_csv, generate_script
 from tests.compatibility.sql_programs import generate_blocks
 from tests.compatibility.transcripts import divergences, excess_costs
-from tests.compatibility.versions import CANDIDATE
+from tests.compatibility.versions import CANDIDATE, RELEASES
 from tests.session.interleaving.adapter_grammar import ADAPTERS
 from tests.session.interleaving.comparison import INTERFACES, program_of
 
@@ -83,6 +85,15 @@ class Campaign:
                 for failure in failures:
                     print(f"  {failure.action}\n  {failure}")
                 self.compare("manual", name, transcripts)
+
+    def run_installations(self, candidate=None, names=PROCEDURES):
+        """Compare with the previous release alone, because the earlier ones lack the playbooks and JSON reports."""
+        (release,) = (name for name, commit in RELEASES.items() if commit == released.PREVIOUS)
+        for name in names:
+            old = record_procedure(released.PREVIOUS, PROCEDURES[name])
+            for failure in (one for one in old if one.error):
+                raise RuntimeError(f"a command of the procedure {name} fails on {release}: {failure.action}: {failure}")
+            self.compare("installation", name, {release: old, CANDIDATE: record_procedure(candidate, PROCEDURES[name])})
 
     def compare(self, kind, name, transcripts, description=""):
         """Compare the candidate's transcript with each of the others."""

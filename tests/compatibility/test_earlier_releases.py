@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from harness import released
+from tests.compatibility import installations
 from tests.compatibility.campaign import Campaign, kinds_of
 from tests.compatibility.exceptions import COST_RULES, RULES, listed
 from tests.compatibility.manuals import Manual
@@ -42,6 +43,16 @@ def test_the_comparison_finds_the_breaks_of_a_release():
 def test_the_comparison_finds_merged_codes_repeated_queries_failing_blocks_and_expired_logins():
     kinds = "codes", "reports", "migrations", "logins"
     assert {name.partition(":")[2] for name in run_quick_seeds(released.SIXTH, kinds).breaks} == {*kinds}
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.requires(*installations.REQUIREMENTS)
+@pytest.mark.parametrize("name", installations.PROCEDURES)
+def test_an_operators_script_keeps_its_effects(name):
+    campaign = Campaign()
+    campaign.run_installations(names=[name])
+    assert (campaign.breaks, campaign.gaps()) == ([], [])
 
 
 def test_each_rule_has_a_row_in_the_manual_and_each_row_names_compared_releases():
