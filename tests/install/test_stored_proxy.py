@@ -20,7 +20,7 @@ def restarts(machine: SystemdMachine, variables: str) -> bool:
     """Repeat the installation, and return whether it has restarted the service, as its dry run must predict."""
     command = f"{variables} dqlite-py service install -o json"
     predicted, actual = (json.loads(machine.check_output(f"{command} {words}")) for words in ("--dry-run", ""))
-    assert (predicted["changed"], predicted["restarts"]) == (actual["changed"], actual["restarts"])
+    assert (predicted["changed"], predicted["restarts"]) == (actual["changed"], actual["restarts"]), predicted
     return bool(actual["restarts"])
 
 
