@@ -70,14 +70,15 @@ class ServerConnection:
     def __exit__(self, *_: object) -> None:
         self._channel.close()
 
-    def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S) -> Any:
+    def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S, *, may_log_in: bool = True) -> Any:
         """Send ``request`` to the unary gRPC method for its message type, and return the response.
 
         Logs in first if needed. Raises ServerCallFailed with the server's error message, or with
         the reason why the server is unreachable.
         """
         try:
-            self._log_in(timeout_s)
+            if may_log_in:
+                self._log_in(timeout_s)
             return self._call(request, timeout_s)
         except grpc.RpcError as error:
             raise _call_error(error, self.target) from None

@@ -127,7 +127,7 @@ def _query_server(
 def _status(server: ServerConnection) -> rpc_pb2.StatusResponse:
     """Return a server's response to Maintenance.Status. Raises ServerCallFailed.
 
-    A server needs a quorum to refuse this call for a lack of credentials, but not to refuse Admin.Describe.
+    A server needs a quorum for a login, and to refuse this call for a lack of credentials, but not to refuse Admin.Describe.
     """
     try:
         return cast(rpc_pb2.StatusResponse, server.call(rpc_pb2.StatusRequest()))
@@ -139,9 +139,9 @@ def _status(server: ServerConnection) -> rpc_pb2.StatusResponse:
 
 def _requires_credentials(server: ServerConnection) -> bool:
     try:
-        server.call(admin_pb2.DescribeRequest(), _CREDENTIALS_PROBE_TIMEOUT_S)
+        server.call(admin_pb2.DescribeRequest(), _CREDENTIALS_PROBE_TIMEOUT_S, may_log_in=False)
     except ServerCallFailed as error:
-        return "user name is empty" in error.cause
+        return "user name is empty" in error.cause or "permission denied" in error.cause
     return False
 
 

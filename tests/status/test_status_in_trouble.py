@@ -33,8 +33,9 @@ def test_status_asks_for_credentials_without_a_quorum(capsys: pytest.CaptureFixt
         first.client.call(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
         first.client.call(rpc.AuthEnableRequest())
         second.kill()
-        assert main(["status", "--endpoints", first.address.client]) == 1
-        assert "--user" in capsys.readouterr().err
+        for options in ([], ["--cluster"], ["--ok-to-stop"], ["--user=root:password"]):
+            assert main(["status", "--endpoints", first.address.client, *options]) == 1
+            assert {"quorum.", "--user"} <= {*capsys.readouterr().err.split()}, options
 
 
 def test_the_page_names_dead_members_and_explains_a_lost_quorum() -> None:
