@@ -127,7 +127,8 @@ def _query_server(
 def _status(server: ServerConnection) -> rpc_pb2.StatusResponse:
     """Return a server's response to Maintenance.Status. Raises ServerCallFailed.
 
-    A server needs a quorum for a login, and to refuse this call for a lack of credentials, but not to refuse Admin.Describe.
+    A login needs a quorum, and so does the refusal of this call for a lack of credentials. That of Admin.Describe
+    does not.
     """
     try:
         return cast(rpc_pb2.StatusResponse, server.call(rpc_pb2.StatusRequest()))
