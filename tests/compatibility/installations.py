@@ -62,7 +62,7 @@ PROCEDURES = {
         f"{_INSTALL} -cluster-init=1 --address=127.0.0.1 --no-follow-address --max-txn-ops 5 --max-txn-ops 200",
         _INSTALL,
         "dqlite-py service set --initial-cluster-token edge --self-signed-cert-validity 5",
-        "dqlite-py snapshot save /mnt/a.zip && dqlite-py service reset",
+        "dqlite-py snapshot save /mnt/a.zip",
         "dqlite-py service restore /mnt/a.zip && dqlite-py status --cluster",
         "cp -a /opt/dqlite-py /mnt && dqlite-py service uninstall --data && cp -a /mnt/dqlite-py /opt",
         *[f"{_CREATE} --restore /mnt/a.zip"] * 2,
