@@ -455,3 +455,25 @@ def test_a_paused_database_aborts_its_transaction_when_it_resumes(tmp_path: Path
         await cluster.wait_for(lambda: follower.database("app").partial_indexes is None, "the abort")
 
     play(tmp_path, scene)
+
+
+def test_an_abort_that_is_refused_during_a_failed_transfer_is_proposed_again(tmp_path: Path) -> None:
+    """Without it, no member could trim its log until the next write to this database."""
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill_database(cluster)
+        writing, follower = await update_begun(cluster, leader)
+        writing.cancel()
+        resume = leader.leadership.pause_batches(leader.database("app"))
+        leader.leadership.roll_back_speculation(leader.database("app"))
+        await asyncio.sleep(1.0)
+        (absent,) = (one for one in others_than(cluster, leader) if one is not follower)
+        await absent.crash()
+        leader.parts.raft.transfer_leader(absent.number)
+        resume()
+        await cluster.wait_for(lambda: follower.database("app").partial_indexes is None, "the abort", 10.0)
+        assert leader_of(cluster) is leader
+        await absent.start()
+        await assert_identical(cluster)
+
+    play(tmp_path, scene)

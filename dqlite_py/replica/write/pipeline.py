@@ -145,7 +145,8 @@ class WritePipeline:
         if self._owes_abort and self.term and not self._gates:
             self._owes_abort = False
             abort = entries.encode_transaction_abort(self._hosted.record.creation_index, self.term)
-            self._driver.propose(self.term, abort)
+            if self._driver.propose(self.term, abort) is None:
+                self._roll_back(self._hosted)  # if this member stays the leader, the restart proposes it again
             self._driver.schedule_outputs()
         self.run_next_batch()
 
