@@ -473,9 +473,13 @@ class UserDatabases:
         return ResultSpool(self._env.disk, path, self._spool_files, self._env.tasks.spawn)
 
     def new_scratch_directory(self) -> ScratchDirectory:
-        """Return temporary files and a worker thread for one long job; the caller closes them."""
+        """Return temporary files and a worker thread for one restore; the caller closes them.
+
+        On the leader, the wait for a job raises NotLeader if leadership ends first.
+        """
         disk, path = self._env.disk, self._exporter.new_temporary_path()
-        return ScratchDirectory(disk, path, self._env.workers.create_worker("scratch"), self._env.tasks.spawn)
+        worker = self._env.workers.create_worker("scratch")
+        return ScratchDirectory(disk, path, worker, self._env.tasks.spawn, self._leadership.wait_for_upload_job)
 
     async def copy(self, name: str) -> DatabaseCopy:
         """Return a copy of a user database's file, as of one applied log index.

@@ -24,6 +24,7 @@ _MAX_PAUSE_S: Final = 600.0
 _TRANSFER_S: Final = 0.3  # writes wait during a transfer
 _WAIT_S: Final = 0.5  # a shorter wait is not worth the transactions that a transfer aborts
 _LONG_STALL_S: Final = 4.0  # after an operation of this length, even a sick server is a better leader
+_UPLOAD_STALL_S: Final = 10.0  # a transfer restarts a restore's upload, which may itself cause shorter stalls
 _ALL_FULL_PAUSE_S: Final = 60.0  # reports do not show an exhausted disk quota
 _SPACE_TIMEOUTS: Final = 4  # election timeouts; disks often fill together, and the others' reports are older
 # These faults end leadership at once. With a slow disk, a leader still commits with the others' disks.
@@ -86,6 +87,8 @@ class SickLeaderHandoff:
         is_disk_busy = self._led_term and (activity.pending_s or activity.overdue_s)
         work = self._leadership.unfinished_work() if is_disk_busy else ()
         self._waiting_since_s = {position: self._waiting_since_s.get(position, now_s) for position in work}
+        if self._leadership.waiting_upload_count and activity.pending_s >= _UPLOAD_STALL_S:
+            return True
         return bool(work) and now_s - min(self._waiting_since_s.values()) >= _WAIT_S and activity.overdue_s >= STALL_S
 
     def _is_unfit(self, cause: Cause) -> bool:

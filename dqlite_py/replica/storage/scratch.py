@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from array import array
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
@@ -29,21 +29,28 @@ class ScratchDirectory:
     """
 
     def __init__(
-        self, disk: Disk, directory: str, worker: Worker, spawn: Callable[[Coroutine[Any, Any, None]], None]
+        self,
+        disk: Disk,
+        directory: str,
+        worker: Worker,
+        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        wait_for_job: Callable[[asyncio.Future[Any]], Awaitable[Any]],
     ) -> None:
         """Set up a scratch directory.
 
-        ``spawn`` starts the background task that awaits the deletion after ``close``.
+        ``spawn`` starts the background task that awaits the deletion after ``close``. ``wait_for_job``
+        awaits each job, and may give up on it by raising an error.
         """
         self._disk = disk
         self._directory = directory
         self._worker = worker
         self._spawn = spawn
+        self._wait_for_job = wait_for_job
         self._checksums: dict[str, array[int]] = {}  # by file name
 
-    def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def run(self, job: Callable[[], T]) -> Awaitable[T]:
         """(on the event loop) Run ``job`` on the worker thread, after all earlier jobs."""
-        return self._worker.run(job)
+        return self._wait_for_job(self._worker.run(job))
 
     def close(self) -> None:
         """(on the event loop) Delete the files once the queued jobs have ended, and stop the worker."""

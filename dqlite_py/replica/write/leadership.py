@@ -13,7 +13,9 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from typing import Any, TypeVar
 
+from dqlite_py.errors import NotLeader
 from dqlite_py.raft import Role
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import LeadershipListener
@@ -26,6 +28,8 @@ from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.pipeline import WritePipeline
 from dqlite_py.replica.write.space_ledger import SpaceLedger
 from dqlite_py.sqlite.database import Database
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True, eq=False)
@@ -70,6 +74,7 @@ class Leadership:
         self._seen = (0, 0)
         self._next_change: asyncio.Future[None] | None = None
         self.leader_changes_seen = 0
+        self.waiting_upload_count = 0  # see ``wait_for_upload_job``
 
     def on_tick(self) -> None:
         """Fail queued commands whose deadline has passed."""
@@ -81,6 +86,21 @@ class Leadership:
         found = ((key, slot.pipeline.unfinished_position) for key, slot in self._slots.items())
         positions, applied = [(key, at) for key, at in found if at is not None], self._env.applied.index
         return [*positions, (0, applied)] if applied < self._raft.last_index else positions
+
+    async def wait_for_upload_job(self, job: asyncio.Future[T]) -> T:
+        """Return the result of a disk job that prepares a restore. Raises NotLeader if leadership ends first."""
+        term = self.term
+        self.waiting_upload_count += 1
+        try:
+            while not job.done():
+                if term and self.term != term:
+                    raise NotLeader
+                events: list[asyncio.Future[Any]] = [job, self.next_leadership_change()]
+                await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
+            return job.result()
+        finally:
+            self.waiting_upload_count -= 1
+            job.cancel()
 
     def run_held_batches(self) -> None:
         """Let every pipeline run the write batches that it has held back, for example because the WALs were full."""

@@ -12,4 +12,4 @@ DIRECTORY = "/scratch"
 
 def scratch_files(disk: SimulatedDisk | None = None) -> ScratchDirectory:
     """Return temporary files without a worker: the caller uses them on its own thread."""
-    return ScratchDirectory(disk or SimulatedDisk(Random(0)), DIRECTORY, worker=None, spawn=None)
+    return ScratchDirectory(disk or SimulatedDisk(Random(0)), DIRECTORY, worker=None, spawn=None, wait_for_job=None)
