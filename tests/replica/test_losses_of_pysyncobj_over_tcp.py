@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import threading
+from functools import partial
 
 import pytest
 
 from harness.etcd_client import RpcFailed
-from harness.processes import Cluster, ServerProcess
+from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Options, under_test
 from tests.kit.check import assert_identical_files
 from tests.kit.clients.workload import assert_same_hash
@@ -47,23 +48,26 @@ def test_p1b_a_deposed_leader_that_gets_a_snapshot_acknowledges_no_lost_write() 
     """
     with Cluster(under_test(), proxied=True, options=OFTEN) as cluster:
         cluster.start()
+        eventually(partial(cluster.wait_leader().client.put, b"before", b"x"), "a put is acknowledged")
+        cluster.wait_same_revision()
         old = cluster.wait_leader()
         others = [member for member in cluster.members if member is not old]
-        old.client.put(b"before", b"x")
         cluster.isolate(old)
         waiting = [BackgroundPut(old, b"lost%d" % number) for number in range(2)]
         new = cluster.wait_leader(others)
         for number in range(WRITES):
-            new.client.put(b"k%d" % number, b"%d " % number * (VALUE_BYTES // 4))
+            # The quorum needs both members, so under load a pause of either causes an election.
+            key, value = b"k%d" % number, b"%d " % number * (VALUE_BYTES // 4)
+            eventually(partial(new.client.put, key, value), "the majority acknowledges a put")
         cluster.heal()
         cluster.wait_same_revision(60.0)
         for put in waiting:
             put.join()
             assert put.outcome is not None
             for member in cluster.members:
-                value = member.client.get(put.key)
+                kvs = eventually(partial(member.client.range, put.key), "a read succeeds").kvs
                 if not isinstance(put.outcome, RpcFailed):
-                    assert value == b"lost", f"{put.key!r} was acknowledged and is not there"
+                    assert [kv.value for kv in kvs] == [b"lost"], f"{put.key!r} was acknowledged and is not there"
         assert_same_hash(cluster)
         if cluster.product.name == "dqlite":
             generations = {path.name for path in (old.address.data_dir / "db").iterdir()}

@@ -20,6 +20,11 @@ def put_through(member: ServerProcess, readers: Readers, times: int) -> None:
         eventually(lambda: readers.put(member.client) is None, "a put is acknowledged")
 
 
+def read_through(member: ServerProcess) -> bytes | None:
+    """Return the result of the first linearizable read that succeeds. Under load, an election can fail one."""
+    return eventually(lambda: [member.client.get(KEY)], "a read succeeds")[0]
+
+
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_partitioned_member_serves_no_stale_linearizable_read(role: str) -> None:
     with Cluster(under_test(), proxied=True) as cluster:
@@ -29,21 +34,21 @@ def test_a_partitioned_member_serves_no_stale_linearizable_read(role: str) -> No
         if role == "follower":
             lonely = next(member for member in cluster.members if member is not leader)
         others = [member for member in cluster.members if member is not lonely]
-        others[0].client.put(KEY, b"old")
-        assert lonely.client.get(KEY) == b"old"
+        eventually(lambda: others[0].client.put(KEY, b"old"), "a put is acknowledged")
+        assert read_through(lonely) == b"old"
         cluster.isolate(lonely)
         cluster.wait_leader(others)
-        others[0].client.put(KEY, b"new")
+        eventually(lambda: others[0].client.put(KEY, b"new"), "the majority acknowledges a put")
         with pytest.raises(RpcFailed):
             lonely.client.get(KEY, timeout_s=3.0)
         # Serializable reads still work, and return the stale value.
         assert lonely.client.get(KEY, serializable=True) == b"old"
         with pytest.raises(RpcFailed):
             lonely.client.put(KEY, b"lost", timeout_s=3.0)
-        assert others[0].client.get(KEY) == b"new"
+        assert read_through(others[0]) == b"new"
         cluster.heal()
         cluster.wait_same_revision()
-        assert lonely.client.get(KEY) in {b"new", b"lost"}  # the refused put's outcome is unknown
+        assert read_through(lonely) in {b"new", b"lost"}  # the refused put's outcome is unknown
 
 
 def test_a_paused_leader_serves_no_stale_read_when_it_resumes() -> None:
