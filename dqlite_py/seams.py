@@ -80,6 +80,12 @@ class Worker(Protocol):
         thread switch would take longer than such a job.
         """
 
+    def expedite(self) -> None:
+        """If the queued jobs wait for a thread of the pool, give them one regardless of their ``pool_share``.
+
+        Call this only for short jobs on which other databases depend.
+        """
+
     def close(self) -> None:
         """Refuse further jobs; those already queued still run."""
 
@@ -102,6 +108,10 @@ class GuardedWorker(ABC):
         """Run or queue ``job``; see ``Worker.run_inline_if_idle``."""
         return self._worker.run_inline_if_idle(partial(self._run, job))
 
+    def expedite(self) -> None:
+        """Give the queued jobs a thread; see ``Worker.expedite``."""
+        self._worker.expedite()
+
     def close(self) -> None:
         """Refuse further jobs; see ``Worker.close``."""
         self._worker.close()
@@ -110,10 +120,11 @@ class GuardedWorker(ABC):
 class WorkerFactory(Protocol):
     """Creates workers. In a real process, each busy worker has one thread."""
 
-    def create_worker(self, name: str, *, is_pooled: bool = False) -> Worker:
+    def create_worker(self, name: str, *, pool_share: float = 0.0) -> Worker:
         """Return a new worker whose thread is called ``name``.
 
-        With ``is_pooled``, it has a thread only while it has jobs, and is the last to get one if threads are scarce.
+        With a ``pool_share``, it has a thread only while it has jobs. It waits for one while all such workers
+        together have that share of the process's task limit, so a larger share leaves it a reserve.
         """
 
     def create_lock(self) -> AbstractContextManager[object]:

@@ -14,6 +14,7 @@ import os
 import queue
 import resource
 import threading
+from bisect import insort
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
@@ -230,26 +231,32 @@ class _RunnerPool:
         self.is_closed = False
         self._idle: list[JobRunner] = []  # the most recently used one is last
         self._unused_count = 0  # of the idle runners, those that no worker has taken in this period
-        # The other half is for the server's own threads, many of which cannot wait.
-        self._lendable_count = task_limit() / 2
-        self._waiting: deque[ThreadWorker] = deque()  # each worker at most once
+        self._task_limit = task_limit()
+        self._lent_count = 0  # to pooled workers
+        self._waiting: list[tuple[float, ThreadWorker]] = []  # each worker at most once, the largest share first
         self._idle_timer: asyncio.TimerHandle | None = None
         self._retry_timer: asyncio.TimerHandle | None = None
         self._has_warned = False
 
-    def lend(self, worker: ThreadWorker) -> None:
-        """Give ``worker`` a runner now or later. The server's own workers go first."""
-        if (self._waiting and worker.is_pooled) or not self._try_lend(worker):
-            (self._waiting.append if worker.is_pooled else self._waiting.appendleft)(worker)
+    def lend(self, worker: ThreadWorker, share: float) -> None:
+        """Give ``worker`` a runner once pooled workers have less than ``share`` of the task limit."""
+        if self._waiting or not self._try_lend(share, worker):
+            insort(self._waiting, (share, worker), key=lambda waiting: -waiting[0])
+            self._serve_waiting()
 
-    def _try_lend(self, worker: ThreadWorker) -> bool:
-        if worker.is_pooled and self._lendable_count < 1:
+    def expedite(self, worker: ThreadWorker) -> None:
+        """Serve a waiting worker like one of the server's own."""
+        self._waiting = [waiting for waiting in self._waiting if waiting[1] is not worker]
+        self.lend(worker, math.inf)
+
+    def _try_lend(self, share: float, worker: ThreadWorker) -> bool:
+        if self._lent_count >= share * self._task_limit:
             return False
         runner = self._idle.pop() if self._idle else self._try_start()
         if runner is None:
             return False
         self._unused_count = min(self._unused_count, len(self._idle))
-        self._lendable_count -= worker.is_pooled
+        self._lent_count += worker.is_pooled
         worker.use(runner)
         return True
 
@@ -273,12 +280,12 @@ class _RunnerPool:
         self._serve_waiting()
 
     def _serve_waiting(self) -> None:
-        while self._waiting and self._try_lend(self._waiting[0]):
-            self._waiting.popleft()
+        while self._waiting and self._try_lend(*self._waiting[0]):
+            del self._waiting[0]
 
     def take_back(self, worker: ThreadWorker, runner: JobRunner) -> None:
         """Take back the runner of a worker that has no job left."""
-        self._lendable_count += worker.is_pooled
+        self._lent_count -= worker.is_pooled
         if self.is_closed:
             return
         if runner.is_blocked:
@@ -307,7 +314,7 @@ class _RunnerPool:
         for runner in self.runners:
             runner.jobs.put(None)
         while self._waiting:
-            self._waiting.pop().fail_unstarted_jobs()
+            self._waiting.pop()[1].fail_unstarted_jobs()
 
 
 class ThreadWorker:
@@ -316,9 +323,9 @@ class ThreadWorker:
     It takes a thread for its first job. Its jobs share one context, whichever thread runs them.
     """
 
-    def __init__(self, name: str, loop: asyncio.AbstractEventLoop, pool: _RunnerPool, *, is_pooled: bool) -> None:
+    def __init__(self, name: str, loop: asyncio.AbstractEventLoop, pool: _RunnerPool, pool_share: float) -> None:
         self._name, self._loop, self._pool = name, loop, pool
-        self.is_pooled = is_pooled
+        self.is_pooled, self._share = bool(pool_share), pool_share or math.inf
         self.context = Context()
         self._closed = False
         self._pending_jobs = 0  # jobs whose future is not done; only the event loop changes it
@@ -342,7 +349,7 @@ class ThreadWorker:
         else:
             self._unstarted.append((self, future, job))
             if self._pending_jobs == 1:
-                self._pool.lend(self)
+                self._pool.lend(self, self._share)
         return future
 
     def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
@@ -362,6 +369,11 @@ class ThreadWorker:
         else:
             future.set_result(result)
         return future
+
+    def expedite(self) -> None:
+        """If jobs wait for a runner, give them one regardless of this worker's share."""
+        if self._unstarted:
+            self._pool.expedite(self)
 
     def use(self, runner: JobRunner) -> None:
         """Pass the waiting jobs, and all later ones, to the runner that the pool has lent."""
@@ -408,9 +420,9 @@ class ThreadWorkerFactory:
         self._outbox = _Outbox(loop)
         self._pool = _RunnerPool(loop, self._outbox)
 
-    def create_worker(self, name: str, *, is_pooled: bool = False) -> ThreadWorker:
+    def create_worker(self, name: str, *, pool_share: float = 0.0) -> ThreadWorker:
         """Return a new worker, whose thread is called ``name``; see ``WorkerFactory.create_worker``."""
-        return ThreadWorker(name, self._loop, self._pool, is_pooled=is_pooled)
+        return ThreadWorker(name, self._loop, self._pool, pool_share)
 
     def create_lock(self) -> AbstractContextManager[object]:
         """Return a mutex for the jobs of different workers."""

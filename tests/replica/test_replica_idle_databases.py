@@ -58,6 +58,9 @@ class HeldWorker:
         self.jobs.append((job, asyncio.get_running_loop().create_future()))
         return self.jobs[-1][1]
 
+    def expedite(self) -> None:
+        """Do nothing: the jobs have a thread."""
+
     def complete_jobs(self) -> None:
         for job, future in self.jobs:
             try:

@@ -210,7 +210,7 @@ def test_pooled_workers_share_a_thread_that_ends_when_they_are_idle(monkeypatch:
 
     async def test(workers: ThreadWorkerFactory) -> None:
         own = await workers.create_worker("log").run(threading.current_thread)
-        pooled = [workers.create_worker(f"writer-{number}", is_pooled=True) for number in range(50)]
+        pooled = [workers.create_worker(f"writer-{number}", pool_share=0.5) for number in range(50)]
         (shared,) = {await worker.run(threading.current_thread) for worker in pooled}
         await until(lambda: not shared.is_alive())
         assert own.is_alive()
@@ -223,7 +223,7 @@ def test_the_jobs_of_a_pooled_worker_keep_their_context_to_themselves() -> None:
     variable: ContextVar[str] = ContextVar("variable", default="unset")
 
     async def test(workers: ThreadWorkerFactory) -> None:
-        one, other = (workers.create_worker(name, is_pooled=True) for name in "ab")
+        one, other = (workers.create_worker(name, pool_share=0.5) for name in "ab")
         await one.run(lambda: variable.set("one"))
         assert await other.run(variable.get) == "unset"
         go = threading.Event()
@@ -244,10 +244,30 @@ def test_pooled_workers_leave_half_of_the_task_limit_to_the_server(monkeypatch: 
             go.wait(20)
             return threading.current_thread()
 
-        jobs = [workers.create_worker("reader", is_pooled=True).run(job) for _ in range(10)]
+        jobs = [workers.create_worker("reader", pool_share=0.5).run(job) for _ in range(10)]
         assert await workers.create_worker("log").run(lambda: "served") == "served"
         go.set()
         assert len(set(await asyncio.gather(*jobs))) == 2
+
+    with_workers(test)
+
+
+def test_blocked_workers_delay_neither_a_larger_share_nor_an_expedited_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "task_limit", lambda: 8)
+
+    async def test(workers: ThreadWorkerFactory) -> None:
+        go = threading.Event()
+        reads = [workers.create_worker("reader", pool_share=0.25).run(go.wait) for _ in range(10)]
+        try:
+            assert await workers.create_worker("writer", pool_share=0.5).run(lambda: "written") == "written"
+            last = workers.create_worker("reader", pool_share=0.25)
+            served = last.run(lambda: "read")
+            last.expedite()
+            assert await served == "read"
+            assert not any(read.done() for read in reads)
+        finally:
+            go.set()
+        assert all(await asyncio.gather(*reads))
 
     with_workers(test)
 
@@ -262,9 +282,9 @@ def refuse_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_jobs_wait_in_order_while_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(workers: ThreadWorkerFactory) -> None:
         go, order = threading.Event(), []
-        workers.create_worker("busy", is_pooled=True).run(go.wait)
+        workers.create_worker("busy", pool_share=0.5).run(go.wait)
         refuse_threads(monkeypatch)
-        pooled, own = workers.create_worker("writer", is_pooled=True), workers.create_worker("log")
+        pooled, own = workers.create_worker("writer", pool_share=0.5), workers.create_worker("log")
         waiting = [pooled.run(lambda: order.append("first")), pooled.run_inline_if_idle(lambda: order.append("second"))]
         go.set()
         await own.run(lambda: order.append("own"))  # it takes the only thread, and keeps it
@@ -288,7 +308,7 @@ def test_a_job_without_a_thread_fails_when_the_server_stops(monkeypatch: pytest.
 
 def test_a_job_keeps_its_thread_if_none_can_replace_it(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(workers: ThreadWorkerFactory) -> None:
-        worker, go, seen = workers.create_worker("writer", is_pooled=True), threading.Event(), []
+        worker, go, seen = workers.create_worker("writer", pool_share=0.5), threading.Event(), []
         job = worker.run(lambda: (seen.append(threading.current_thread()), go.wait(20))[1])
         await until(lambda: seen)
         refuse_threads(monkeypatch)
@@ -305,12 +325,12 @@ def test_a_job_keeps_its_thread_if_none_can_replace_it(monkeypatch: pytest.Monke
 
 def test_a_thread_that_waits_for_an_abandoned_job_serves_no_other_worker() -> None:
     async def test(workers: ThreadWorkerFactory) -> None:
-        worker, go, seen = workers.create_worker("writer", is_pooled=True), threading.Event(), []
+        worker, go, seen = workers.create_worker("writer", pool_share=0.5), threading.Event(), []
         job = worker.run(lambda: (seen.append(threading.current_thread()), go.wait(20)))
         await until(lambda: seen)
         seen[0].runner.abandon_job(lambda: "substitute", may_overlap=False)
         assert await job == "substitute"
-        await workers.create_worker("other", is_pooled=True).run(int)
+        await workers.create_worker("other", pool_share=0.5).run(int)
         later = worker.run(go.is_set)
         await asyncio.sleep(0.01)
         go.set()

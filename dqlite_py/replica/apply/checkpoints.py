@@ -218,7 +218,7 @@ class Checkpointer:
             self._repeat_if_due(done)
             for hosted in list(self._databases.hosted):
                 if hosted in done or not (hosted.needs_checkpoint or hosted.machine.has_derived_state):
-                    await hosted.close_idle_connections()
+                    await self._close_if_idle(hosted)
                     continue
                 try:
                     new_base = await self.checkpoint([hosted])
@@ -251,6 +251,12 @@ class Checkpointer:
                 except DiskFull as error:
                     shortages.append(error)
             return complete
+
+    async def _close_if_idle(self, hosted: HostedDatabase) -> None:
+        """Close idle connections, but not behind a transaction whose first statement still waits for a thread."""
+        pipeline = self._leadership.pipeline_of(hosted)
+        if pipeline is None or pipeline.writer_scheduler.current_transaction is None:
+            await hosted.close_idle_connections()
 
     def _repeat_if_due(self, done: list[HostedDatabase]) -> None:
         """Checkpoint a database again in the current round, if its writes could otherwise have to wait.
@@ -316,7 +322,7 @@ class Checkpointer:
         # This covers every frame that will be written (invariant "replay before SQL").
         await self._driver.persist_commit_index(index)
         for run in runs:
-            await run.hosted.open_connections()
+            await run.hosted.open_connections(is_urgent=True)
         for run in runs:
             run.start(self._clock, self._databases.write_pending_base_index)
         complete = await self._finish_all(runs)

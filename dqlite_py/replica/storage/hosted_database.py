@@ -52,6 +52,9 @@ from dqlite_py.vfs import frames
 
 T = TypeVar("T")
 INFINITE_INDEX = 1 << 62  # higher than any log index
+# Of the task limit. A demoted statement has a second thread, and the server's own threads cannot wait.
+_WRITER_SHARE = 1 / 3
+_CHECKPOINT_SHARE = 2 / 5  # more than the writers', because clients can block their writes
 _ROLLBACK_RETRY_S = 0.002
 _OPENING_POLL_S = 0.05
 _FREE_WAL_TRIES = 250
@@ -161,9 +164,12 @@ class HostedDatabase:
         self._opening: asyncio.Future[None] | None = None
         self._freeing: asyncio.Future[bool] | None = None  # may be queued behind a batch
         self._leaving: asyncio.Future[None] | None = None  # see ``leave_abandoned_locks``
-        create_worker = partial(workers.create_worker, is_pooled=not machine.has_derived_state)
-        self.writer: Worker = WriterThread(create_worker(f"{record.name}-writer"), database.path)
-        self.checkpoint_worker: Worker = FailStopWorker(create_worker(f"{record.name}-checkpoint"))
+
+        def create_worker(role: str, share: float) -> Worker:
+            return workers.create_worker(f"{record.name}-{role}", pool_share=0 if machine.has_derived_state else share)
+
+        self.writer: Worker = WriterThread(create_worker("writer", _WRITER_SHARE), database.path)
+        self.checkpoint_worker: Worker = FailStopWorker(create_worker("checkpoint", _CHECKPOINT_SHARE))
         self.readers = ReaderThreads(
             record.name, database, self.handles, workers, limits, is_primary=machine.has_derived_state
         )
@@ -356,8 +362,11 @@ class HostedDatabase:
             self.db.end_replay(readers=len(self.readers.workers) + self._max_caller_threads)
         self.handles.phase = OPEN
 
-    async def open_connections(self) -> None:
-        """Open the database's SQLite connections if they were closed while it was idle. Raises ReadInterrupted."""
+    async def open_connections(self, *, is_urgent: bool = False) -> None:
+        """Open the database's SQLite connections if they were closed while it was idle. Raises ReadInterrupted.
+
+        With ``is_urgent``, this does not wait for the threads that other databases occupy.
+        """
         if self.damage.unusable_file_error is not None:  # pragma: no cover - concurrent file swap
             raise self.damage.unusable_file_error
         self.recently_used = True
@@ -367,6 +376,8 @@ class HostedDatabase:
             if self._opening is None or self._opening.done():
                 self._opening = self.handles.run(self.writer, self.db.ensure_connections)
             opening = self._opening
+            if is_urgent:
+                self.writer.expedite()
             # The job may be queued behind a slow write, which opens the connections itself.
             while self.db.is_dormant and not opening.done():
                 await asyncio.wait([opening], timeout=_OPENING_POLL_S)
@@ -631,7 +642,9 @@ class HostedDatabase:
         try:
             if not self.handles.is_held:
                 await self.handles.drain(Phase.CLOSING_IDLE, self.db.interrupt_readers)
-                await self.writer.run(self.db.close_idle_connections)
+                closing = self.writer.run(self.db.close_idle_connections)
+                self.writer.expedite()
+                await closing
         finally:
             if not self.is_closed:
                 self.handles.phase = OPEN
@@ -643,8 +656,11 @@ class HostedDatabase:
         """
         await self.wait_for_rollback()
         self._repair_ended.set()
+        for worker in (self.writer, *self.readers.workers):  # a job that waits for a thread has a handle too
+            worker.expedite()
         await self.handles.drain(Phase.CLOSED, self.db.interrupt_readers)
         self._closing = self._closing or self.writer.run(self.db.close)
+        self.writer.expedite()
         await asyncio.shield(self._closing)
         for worker in (self.writer, self.checkpoint_worker, *self.readers.workers):
             worker.close()

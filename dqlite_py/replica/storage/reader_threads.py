@@ -18,6 +18,7 @@ from dqlite_py.sqlite.readers import ReadCancellation
 
 T = TypeVar("T")
 _SUSPENSION_S = 1.0  # how long tenants' reads pause so that a checkpoint can complete
+_READER_SHARE = 1 / 4  # of the task limit; less than the writers', because clients can block their reads
 
 
 class ReaderThreads:
@@ -37,7 +38,8 @@ class ReaderThreads:
         is_primary: bool,
     ) -> None:
         def pool(role: str, size: int) -> list[Worker]:
-            return [workers.create_worker(f"{name}-{role}-{n}", is_pooled=not is_primary) for n in range(size)]
+            share = 0.0 if is_primary else _READER_SHARE
+            return [workers.create_worker(f"{name}-{role}-{n}", pool_share=share) for n in range(size)]
 
         self._database, self._limits, self._is_primary = database, limits, is_primary
         self._tenants_suspended: asyncio.TimerHandle | None = None

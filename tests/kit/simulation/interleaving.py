@@ -243,7 +243,7 @@ class InterleavedWorkers(SimWorkers):
         self.interleaver = interleaver
         self._outbox: deque[Callable[[], None]] = deque()
 
-    def create_worker(self, name: str, *, is_pooled: bool = False) -> InterleavedWorker:
+    def create_worker(self, name: str, *, pool_share: float = 0.0) -> InterleavedWorker:
         self._made += 1
         return InterleavedWorker(self, name, random.Random(f"{self._seed}/{self._made}/{name}"))
 

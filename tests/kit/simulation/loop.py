@@ -234,7 +234,7 @@ class SimWorkers:
         self.trace = trace
         self.stopped = False
 
-    def create_worker(self, name: str, *, is_pooled: bool = False) -> SimWorker:
+    def create_worker(self, name: str, *, pool_share: float = 0.0) -> SimWorker:
         self._made += 1
         return SimWorker(self, self._loop, name, random.Random(f"{self._seed}/{self._made}/{name}"))
 
@@ -284,6 +284,9 @@ class SimWorker:
         future: asyncio.Future[T] = self._loop.create_future()
         self._jobs.append((future, job))
         return future
+
+    def expedite(self) -> None:
+        """Do nothing: every simulated worker has a thread."""
 
     def close(self) -> None:
         self._closed = True

@@ -125,7 +125,7 @@ class ProcessWorkers(SimWorkers):
         self.process = process
         self.activity = activity
 
-    def create_worker(self, name: str, *, is_pooled: bool = False) -> SimWorker:
+    def create_worker(self, name: str, *, pool_share: float = 0.0) -> SimWorker:
         self._made += 1
         return _ProcessWorker(self, self._loop, name, random.Random(f"{self._seed}/{self._made}/{name}"))
 

@@ -131,6 +131,9 @@ class LateResultWorker:
     def run_inline_if_idle(self, job: Callable[[], Any]) -> asyncio.Future[Any]:
         return self.run(job)
 
+    def expedite(self) -> None:
+        self._worker.expedite()
+
     def close(self) -> None:
         self._worker.close()
 
