@@ -895,6 +895,11 @@ class Database:
         """
         return self._snapshots.open(self.pin_committed(), owner, memory)
 
+    @property
+    def spilled_snapshot_bytes(self) -> int:
+        """The disk space that ``close_spilled_snapshots`` would free. Thread-safe."""
+        return self._snapshots.spilled_bytes
+
     def close_spilled_snapshots(self) -> None:
         """Close the read snapshots that have a temporary file, to free its disk space. Thread-safe."""
         self._snapshots.close_snapshots(only_spilled=True)

@@ -405,6 +405,11 @@ class ReadSnapshots:
         connection.close()
         vfs.unregister()
 
+    @property
+    def spilled_bytes(self) -> int:
+        """The total size of the snapshots' temporary files. Thread-safe."""
+        return sum(spilled.size_bytes for one in list(self._open) if (spilled := one.spilled) is not None)
+
     def close_snapshots(self, *, only_spilled: bool = False) -> None:
         """Close all snapshots, or only those that have a temporary file. Thread-safe."""
         for snapshot in list(self._open):

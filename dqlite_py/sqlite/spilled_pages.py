@@ -21,14 +21,14 @@ class SpilledPages:
     def __init__(self, temporary: TemporaryFiles, page_size: int) -> None:
         """Create the file. Raises TemporaryFileFailed."""
         self._file = temporary.create_long_lived()
-        self._record_bytes, self._size_bytes = _CHECKSUM_BYTES + page_size, 0
+        self._record_bytes, self.size_bytes = _CHECKSUM_BYTES + page_size, 0
         weakref.finalize(self, self._file.xClose)
 
     def append(self, image: bytes) -> int:
         """Store a page, and return its offset. Raises TemporaryFileFailed."""
-        offset = self._size_bytes
+        offset = self.size_bytes
         self._file.xWrite(_checksum(image) + image, offset)
-        self._size_bytes += self._record_bytes
+        self.size_bytes += self._record_bytes
         return offset
 
     def read(self, offset: int) -> bytes:

@@ -41,6 +41,22 @@ def test_a_snapshot_omits_speculation_and_survives_its_rollback(tmp_path: Path) 
     play_sql(tmp_path, scene)
 
 
+def test_a_snapshot_stays_if_its_file_is_too_small_to_make_room_for_writes(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await execute(leader, "CREATE TABLE big AS SELECT randomblob(1000000) AS b FROM (VALUES (1), (2), (3), (4))")
+        leader.disk.capacity = 1 << 30
+        with begin(leader) as spilling:
+            await read(spilling)
+            await execute(leader, "UPDATE big SET b = randomblob(1000000)")
+            await leader.replica.checkpoint()
+            leader.disk.fill(leaving_bytes=leader.replica.space_report().floors.keys_bytes - (10 << 20))
+            await asyncio.sleep(5)
+            assert (await read(spilling))[0] == [0]
+
+    play_sql(tmp_path, scene)
+
+
 def test_only_a_snapshot_with_a_file_gives_way_to_writes_on_a_filling_disk(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

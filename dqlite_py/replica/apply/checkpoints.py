@@ -138,10 +138,14 @@ class Checkpointer:
             self._freed_index, self._freed_s = index, now_s
             self._requested.set()
 
-    def free_spilled_pages(self) -> None:
-        """Delete the files in which checkpoints have saved pages for read transactions, which lose their snapshots."""
-        for hosted in self._databases.hosted:
-            hosted.db.close_spilled_snapshots()
+    def free_spilled_pages(self, needed_bytes: int) -> None:
+        """Delete the files in which checkpoints have saved pages for read transactions, if that frees ``needed_bytes``.
+
+        These transactions lose their snapshots.
+        """
+        if sum(hosted.db.spilled_snapshot_bytes for hosted in self._databases.hosted) >= needed_bytes:
+            for hosted in self._databases.hosted:
+                hosted.db.close_spilled_snapshots()
 
     async def wait_for_wal_capacity(self) -> None:
         """Wait until the in-memory WALs are below their size limit, or checkpoints fail on a full disk.
