@@ -11,6 +11,7 @@ import asyncio
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -78,6 +79,9 @@ class PeerProxy:
         self._listeners: list[socket.socket] = []
         self._routes: list[tuple[str, int, int]] = []
         self._tasks: set[asyncio.Task[Any]] = set()
+        # A lookup scans the kernel's TCP table. On the event loop, the reconnections over a cut link
+        # would delay the data of all healthy links.
+        self._lookups = ThreadPoolExecutor(1, thread_name_prefix="proxy-lookup")
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="proxy", daemon=True)
         self._thread.start()
@@ -130,7 +134,8 @@ class PeerProxy:
                 self.add(*route)
 
     async def _serve(self, connection: socket.socket, source_port: int, target: str, real_port: int) -> None:
-        source = owner_of_port(source_port, connection.getsockname()[1], self._pids())
+        ports = source_port, connection.getsockname()[1]
+        source = await self._loop.run_in_executor(self._lookups, owner_of_port, *ports, self._pids())
         link = self._link(source or "unknown", target)
         reader, writer = await asyncio.open_connection(sock=connection)
         with link.holding(writer):
@@ -239,6 +244,7 @@ class PeerProxy:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
         self._call(work())
+        self._lookups.shutdown()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(CALL_TIMEOUT_S)
         self._loop.close()
