@@ -14,7 +14,7 @@ from harness.processes import Cluster, ServerProcess, eventually
 from tests.outside.robustness.history import Traffic
 
 POLL_S: Final = 0.1
-PROGRESS_TIMEOUT_S: Final = 180.0
+STEP_REVISIONS: Final = 10
 
 Fault = Callable[[Cluster, ServerProcess], AbstractContextManager[None]]
 
@@ -26,8 +26,10 @@ def local_revision(member: ServerProcess) -> int:
 
 def wait_revisions(member: ServerProcess, count: int) -> None:
     """Wait until the traffic has added ``count`` revisions, as linearizable reads on the member show."""
-    goal = eventually(member.client.revision, f"{member.name} has a quorum") + count
-    eventually(lambda: member.client.revision() >= goal, f"{member.name} at {goal}", PROGRESS_TIMEOUT_S, POLL_S)
+    start = eventually(member.client.revision, f"{member.name} has a quorum")
+    # Each step has its own deadline, so only a cluster that stalls fails.
+    for goal in (*range(start + STEP_REVISIONS, start + count, STEP_REVISIONS), start + count):
+        eventually(lambda goal=goal: member.client.revision() >= goal, f"{member.name} at {goal}", poll_s=POLL_S)
 
 
 def _others(cluster: Cluster, victim: ServerProcess) -> list[ServerProcess]:
