@@ -49,6 +49,12 @@ def test_a_proxy_is_stored_and_replaced_if_only_it_leads_to_the_bucket(machine: 
     assert stored_proxies(machine) == [f'HTTP_PROXY="{URL}"']
 
 
+def test_a_dry_run_on_a_new_machine_expects_to_need_the_proxy(machine: SystemdMachine) -> None:
+    machine.link_program()
+    plan = machine.check_output(f"{CREDENTIALS} AWS_ENDPOINT_URL={URL} HTTP_PROXY={URL} {INSTALL} {BACKUPS} --dry-run")
+    assert "store HTTP_PROXY" in plan
+
+
 def test_a_restore_uses_a_proxy_that_it_needs(machine: SystemdMachine) -> None:
     machine.install_successfully(LONE)
     machine.check_output(

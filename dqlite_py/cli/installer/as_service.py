@@ -11,7 +11,7 @@ from pathlib import Path
 from stat import S_ISREG
 
 from dqlite_py.cli.installer.choices import Choices
-from dqlite_py.cli.installer.credentials import store_variables
+from dqlite_py.cli.installer.credentials import has_user, store_variables
 from dqlite_py.cli.installer.flags import name_of
 from dqlite_py.cli.installer.installed import installed_settings, usable_unit
 from dqlite_py.cli.installer.layout import Layout, Program, has_systemd
@@ -41,6 +41,8 @@ def store_proxy(choices: Choices, program: Program) -> Step:
         return [text for text in warnings if text.startswith(prefixes)]
 
     def is_needed() -> bool:
+        if not has_user(choices.settings.layout.name):  # a dry run on a new machine cannot try
+            return True
         if not (faults := bucket_faults({})):
             say(f"The service reaches S3 without the given {names}. To use a proxy anyway, set it in {path}.")
         elif len(with_proxy := bucket_faults(choices.proxy)) < len(faults):
