@@ -5,6 +5,7 @@ It ignores the host of a request, so it also acts as an HTTP proxy that leads to
 
 from __future__ import annotations
 
+import zlib
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, unquote, urlsplit
 
@@ -30,6 +31,7 @@ class Handler(BaseHTTPRequestHandler):
         status, body = self._respond(key, query, self.rfile.read(int(self.headers["Content-Length"] or 0)))
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
+        self.send_header("ETag", f'"{zlib.crc32(_objects.get(key, b"")):x}"')
         self.end_headers()
         self.wfile.write(b"" if self.command == "HEAD" else body)
 

@@ -32,7 +32,8 @@ def stored_proxies(machine: SystemdMachine) -> list[str]:
 
 def test_a_proxy_does_not_replace_a_route_that_works(machine: SystemdMachine) -> None:
     machine.link_program()
-    machine.check_output(f"{START} && {CREDENTIALS} AWS_ENDPOINT_URL={URL} HTTP_PROXY={URL} {INSTALL} {BACKUPS}")
+    variables = f"{CREDENTIALS} AWS_ENDPOINT_URL={URL} HTTP_PROXY={URL}"
+    assert json.loads(machine.check_output(f"{START} && {variables} {INSTALL} {BACKUPS} -o json"))["warnings"] == []
     assert not restarts(machine, f"HTTP_PROXY={CLOSED_URL}")
     machine.check_output("systemctl stop bucket")  # an outage is no reason for a proxy either
     assert not restarts(machine, f"HTTP_PROXY={CLOSED_URL}")
@@ -42,7 +43,7 @@ def test_a_proxy_does_not_replace_a_route_that_works(machine: SystemdMachine) ->
 def test_a_proxy_is_stored_and_replaced_if_only_it_leads_to_the_bucket(machine: SystemdMachine) -> None:
     machine.link_program()
     machine.check_output(f"{START} && {CREDENTIALS} AWS_ENDPOINT_URL={CLOSED_URL} http_proxy={URL} {INSTALL} {BACKUPS}")
-    assert not restarts(machine, f"http_proxy={URL}")
+    assert stored_proxies(machine) == [f'http_proxy="{URL}"']
     machine.check_output(f"sed -i '/proxy/s|{URL}|{CLOSED_URL}|' /etc/dqlite-py/environment")
     machine.check_output("systemctl restart dqlite-py")
     assert restarts(machine, f"HTTP_PROXY={URL}")
