@@ -21,7 +21,7 @@ from dqlite_py.cli.installer.k3s_token import join_token
 from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Layout, Program, known_services, require_root
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.recovery.unfinished import unfinished_recoveries
-from dqlite_py.cli.snapshot_options import recovery_target_options
+from dqlite_py.cli.snapshot_options import SourceCommand, recovery_target_options
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.config import parsing
 from dqlite_py.errors import DqliteError, InvalidSetting
@@ -267,7 +267,7 @@ def reset(layout: Layout, **options: str | None) -> None:
     commands.reset_service(layout, _as_flags(options))
 
 
-@command.command()
+@command.command(cls=SourceCommand)
 @click.argument("path", required=False)
 @recovery_target_options
 @click.option("--identity", metavar="FILE", help="File with the age private key that decrypts the backup.")
