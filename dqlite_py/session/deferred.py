@@ -252,14 +252,13 @@ class DeferredTransaction:
     async def _query_own_snapshot(self, stream: CallStream, request: Request, level: Consistency) -> _QueryReply:
         """Run a query, before which the server may advance. If it fails in the newer state, the server returns.
 
-        If it fails alike in both states, all reads hold in both. They then count as reads of the newer
-        state, so that the failure keeps neither the next query from advancing nor a write from succeeding.
+        If it fails in both states, the transaction stays in the newer one, which the next query names.
         """
-        reply = await self._exchange(stream, request, level, may_advance=self.advances)
+        reply = await self._exchange(stream, request, level, may_advance=self.advances, resumed_version=self._version)
         is_repeatable = not request.HasField("function_result")  # no Python function has run yet
         if self.advances and reply.first.version > self._version and reply.has_failed and is_repeatable:
             earlier = await self._exchange(stream, request, level, resumed_version=self._version)
-            reply = reply if earlier.agrees_with(reply.response) else earlier
+            reply = reply if earlier.has_failed else earlier
         if self.advances and reply.first.version > self._version:
             self.reads.advance_to(reply.first.version)
         return reply
@@ -267,7 +266,7 @@ class DeferredTransaction:
     async def _advance(self, request: Request, old: _QueryReply) -> _QueryReply:
         """Return the query's reply on the newest state if the earlier reads agree with that, and otherwise ``old``.
 
-        The earlier reads are repeated only if the query succeeds there, with another result.
+        The earlier reads are repeated only if the query has another result there, other than a new failure.
         """
         self.advances = False
         if not self.is_replayable:
@@ -279,7 +278,7 @@ class DeferredTransaction:
                 await reply.buffer_result(request, self.max_buffered_bytes)
                 is_waiting = reply.response.HasField("function_calls")
                 is_equal = first.version <= old.first.version or (not is_waiting and reply.agrees_with(old.response))
-                if is_equal or reply.has_failed:
+                if is_equal or (reply.has_failed and not old.has_failed):
                     self.advances = True
                 elif reply.is_complete and (reads := await self._repeat_reads(stream, _LOCAL)) is not None:
                     if is_waiting:  # the repeated reads have ended the query

@@ -37,8 +37,8 @@ from dqlite_py.user_sql.table_access import SCHEMA_TABLE, TableSet
 _SIZE_PRAGMAS: Final = re.compile(r"pragma.{0,80}(?:page|freelist)_count", re.IGNORECASE | re.DOTALL)
 
 
-class _EarlierState(NamedTuple):
-    """The state that a transaction has left for its latest query."""
+class _State(NamedTuple):
+    """A state of the database in which a transaction can run its queries."""
 
     snapshot: ReadSnapshot
     version: int
@@ -65,7 +65,7 @@ class ReadTransaction:
         self._is_resumed = False  # its snapshot is newer than its version, and excludes the pages that differ
         self._reaches_leader = True  # after one failure, no further query waits for the leader
         self._has_outdated_reads = False  # the leader has not confirmed them, so it no longer advances
-        self._earlier: _EarlierState | None = None  # kept until the query has succeeded
+        self._earlier: _State | None = None  # left for the latest query, and kept until that has succeeded
         self._latest_stream: ResultStream | None = None
         self.id = b""  # by which its client interrupts it
         self._latest_deadline: CpuDeadline | None = None
@@ -85,7 +85,8 @@ class ReadTransaction:
 
         The first query selects the database and the consistency level. Each query is authorized. A later
         query with ``reads`` first moves to the newest version, if those tables are unchanged there. If it
-        then fails, the next request can return to the earlier state with ``resumed_version``.
+        then fails, the next request can return to the earlier state with ``resumed_version``. That is a move
+        too, so the client can undo it if the query fails again.
 
         Raises NotCapable if only a transaction on the leader can run the query, TooManyRequests if
         the tenant has too many snapshots, SnapshotLost, or the errors of ``SqlService.query``. The
@@ -100,11 +101,10 @@ class ReadTransaction:
                 raise SnapshotLost
             return await self._calls_or_rows(request, caller)
         self._stop_calling()
-        if (earlier := self._earlier) is not None and earlier.version == request.resumed_version:
-            assert self._snapshot is not None
-            self._snapshot.close()
-            (self._snapshot, self._version, self._is_resumed), self._earlier = earlier, None
-        self._release_earlier()
+        if self._earlier is not None and self._earlier.version == request.resumed_version:
+            self._move_to(self._earlier)
+        else:
+            self._release_earlier()
         stream = self._new_stream(request, caller)
         try:
             await self._start(request, caller, stream)
@@ -128,6 +128,14 @@ class ReadTransaction:
         if self._latest_stream is None or not self._latest_stream.has_failed:
             self._release_earlier()
         self._latest_stream = None
+
+    def _move_to(self, state: _State) -> None:
+        """Continue in ``state``, and keep the current one until the query has succeeded."""
+        assert self._snapshot is not None
+        if state is not self._earlier:
+            self._release_earlier()
+        self._earlier = _State(self._snapshot, self._version, self._is_resumed)
+        self._snapshot, self._version, self._is_resumed = state
 
     def _release_earlier(self) -> None:
         earlier, self._earlier = self._earlier, None
@@ -221,8 +229,7 @@ class ReadTransaction:
                 return None
             if old.is_closed:  # the transaction may have been closed, and would not close the new snapshot
                 raise SnapshotLost
-            self._earlier = _EarlierState(old, self._version, self._is_resumed)
-            self._snapshot, self._version, self._is_resumed = newer, version_at(index), False
+            self._move_to(_State(newer, version_at(index), is_resumed=False))
             return newer
         finally:
             if newer is not self._snapshot:

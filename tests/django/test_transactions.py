@@ -260,7 +260,7 @@ def test_a_block_does_not_move_to_a_state_in_which_its_query_fails(shop, change,
 
 @pytest.mark.parametrize("is_replayable", [False, True])
 @pytest.mark.usefixtures("sales")
-def test_a_query_that_fails_alike_in_both_states_does_not_hold_a_block_back(shop, monkeypatch, is_replayable):
+def test_a_query_that_fails_in_both_states_does_not_hold_a_block_back(shop, monkeypatch, is_replayable):
     if not is_replayable:
         monkeypatch.setattr("dqlite_py.session.transaction.MAX_REPLAY_REQUESTS", 0)
     requests, query = [], ReadTransaction.query
@@ -277,7 +277,7 @@ def test_a_query_that_fails_alike_in_both_states_does_not_hold_a_block_back(shop
 
 
 @pytest.mark.usefixtures("sales")
-def test_a_block_stays_consistent_if_it_cannot_advance_after_a_query_that_fails_alike(shop):
+def test_a_block_stays_in_the_newer_state_after_a_query_that_fails_in_both(shop):
     with transaction.atomic():
         assert names(shop) == []
         run(connections["other"], "UPDATE sale SET amount = 6")
@@ -285,10 +285,21 @@ def test_a_block_stays_consistent_if_it_cannot_advance_after_a_query_that_fails_
             run(shop, "SELECT * FROM optional")
         put(connections["other"], "lamp")
         run(connections["other"], "UPDATE sale SET amount = 7")
-        assert run(shop, "SELECT amount FROM sale") in ([(5,)], [(6,)])
+        assert run(shop, "SELECT amount FROM sale") == [(6,)]
         assert names(shop) == []
         with pytest.raises(OperationalError, match="database is locked"):
             put(shop, "desk")
+
+
+@pytest.mark.usefixtures("sales")
+def test_a_block_can_write_after_a_migration_has_changed_the_error_of_its_query(shop):
+    with transaction.atomic():
+        assert names(shop) == []
+        run(connections["other"], "DROP TABLE sale")
+        with pytest.raises(OperationalError, match="no such table"):
+            run(shop, "SELECT optional FROM sale")
+        put(shop, "lamp")
+    assert names(shop) == ["lamp"]
 
 
 @pytest.mark.usefixtures("sales")
