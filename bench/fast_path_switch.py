@@ -22,7 +22,7 @@ from dqlite_py.auth.state import Caller
 from dqlite_py.cli.main import main
 from dqlite_py.http.h1 import Http1Protocol
 from dqlite_py.http.h2_protocol import H2Protocol
-from dqlite_py.kv import bulk_encoding, compactor, page_rows, service, validation
+from dqlite_py.kv import bulk_encoding, compactor, service, validation
 from dqlite_py.kv.row_cache import EncodedRowCache
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import kv_pb2, rpc_pb2
@@ -77,7 +77,6 @@ PATCHES = {
     "row-cache": Patch(EncodedRowCache, EncodedRowCache.begin_page, _decline),
     "bulk-hash": Patch(bulk_encoding, bulk_encoding.encode_rows_for_hash, _decline),
     "bulk-events": Patch(bulk_encoding, bulk_encoding.encode_watch_events, _decline),
-    "entry-events": Patch(page_rows, page_rows.decode_new_rows, _decline),
     "index-scan": Patch(compactor, compactor.is_index_scan_cheaper, _decline),
     "single-read": Patch(handler, handler.serve_single_read, _decline_async),
     "single-write": Patch(handler, handler.execute_single_write, _general_write),

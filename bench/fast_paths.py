@@ -160,21 +160,6 @@ def _watch_history(server: ServerProcess, *, prev_kv: bool) -> Iterator[SendRequ
         yield _repeated(catch_up)
 
 
-@contextmanager
-def _watched_puts(server: ServerProcess) -> Iterator[SendRequests]:
-    """Update one object at a time, and wait for its event with the previous value."""
-    rng, key = random.Random(0), b"watched"
-    with server.client.watch(None) as events:
-        events.watch_key(key, prev_kv=True)
-
-        def update() -> None:
-            revision = server.client.put(key, rng.randbytes(1000)).header.revision
-            if next(events).events[0].kv.mod_revision != revision:
-                raise CannotMeasure("the watch delivered another revision")
-
-        yield _repeated(update)
-
-
 def _put_all_keys(server: ServerProcess, rng: random.Random) -> int:
     """Put every rotating key once, in random order, and return the store's revision."""
     keys = [rotating_key(number) for number in rng.sample(range(KEY_COUNT), KEY_COUNT)]
@@ -226,7 +211,6 @@ WORKLOADS = (
     Workload("key-value-encoding", "etcd: the same watch with prev_kv", _WATCH_WITH_PREV_KV, 1),
     Workload("index-scan", "etcd: Compact after 10,000 updates", _compaction, 1),
     Workload("compare-and-put", "etcd: Kubernetes' Txn, 64 in flight", _CONCURRENT_TXNS, 500),
-    Workload("entry-events", "etcd: Put of a watched key", _watched_puts, 50),
 )
 
 

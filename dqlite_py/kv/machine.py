@@ -35,12 +35,11 @@ from dqlite_py.kv.commands import (
     encode_kv_metadata,
     has_multiple_operations,
 )
-from dqlite_py.kv.page_rows import AppliedPuts
 from dqlite_py.kv.range_pins import RevisionPinRegistry
 from dqlite_py.kv.store import FIRST_REVISION, NEVER_COMPACTED, UNBOUNDED_ID, RevisionView, get_meta
 from dqlite_py.kv.validation import has_put
 from dqlite_py.pb import rpc_pb2, sql_pb2
-from dqlite_py.replica.contract import PageImages, SqlConnection
+from dqlite_py.replica.contract import SqlConnection
 
 WriterStateMark = tuple[int, int, int, int, AlarmSet, int, int, AuthState, int]
 LeaseChanges = Sequence[tuple[int, int]] | None
@@ -109,8 +108,6 @@ class EtcdStateMachine:
         self.operation_counts = ZERO_COUNTS  # since the process started
         self.range_pins = RevisionPinRegistry()
         self.has_schema = False
-        # Set only while subscribers are notified of an entry that has only puts, and whose pages are at hand.
-        self.applied_puts: AppliedPuts | None = None
         self._revision_listeners: list[Callable[[int], None]] = []
         self._lease_listeners: list[Callable[[LeaseChanges], None]] = []
         self._compaction_listeners: list[Callable[[], None]] = []
@@ -414,7 +411,7 @@ class EtcdStateMachine:
         """
         self.compact_revision = max(self.compact_revision, decode_kv_metadata(note).compact_revision)
 
-    def on_applied(self, index: int, note: bytes, pages: PageImages = ()) -> None:  # noqa: ARG002 (required by the interface)
+    def on_applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (required by the interface)
         """Update the committed state from an applied entry's metadata, and notify subscribers."""
         decoded = decode_kv_metadata(note)
         self.has_schema = True
@@ -423,12 +420,8 @@ class EtcdStateMachine:
         if decoded.auth_version is not None:
             self.auth.on_applied(decoded.auth_version)
         self.downgrade_target = decoded.downgrade_target
-        counts = decoded.operation_counts
-        self.operation_counts = OperationCounts(*map(add, self.operation_counts, counts))
-        if pages and counts.puts and not counts.deletes:
-            self.applied_puts = AppliedPuts(self.revision + 1, decoded.revision, counts.puts, pages)
+        self.operation_counts = OperationCounts(*map(add, self.operation_counts, decoded.operation_counts))
         self._advance(decoded.revision, decoded.compact_revision, decoded.finished_compact_revision)
-        self.applied_puts = None
         if decoded.leases is None or decoded.leases:
             ahead = self._unapplied_lease_changes
             own = bool(ahead) and ahead[0][0] is note

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
-PageImages = Sequence[tuple[int, bytes]]  # each with its page number
 
 
 class SqlConnection(Protocol):
@@ -146,11 +145,11 @@ class StateMachine(Protocol):
         Every member passes the metadata to ``before_apply`` and ``on_applied``.
         """
 
-    def on_applied(self, index: int, note: bytes, pages: PageImages = ()) -> None:
+    def on_applied(self, index: int, note: bytes) -> None:
         """(on the event loop) Handle the committed entry at ``index``, whose pages local readers can now see.
 
         Called in log order on every member, including the leader. It must be fast and must not
-        raise. ``pages`` has all pages that the entry has changed, or none if they are not at hand.
+        raise.
         """
 
     def before_apply(self, note: bytes) -> None:

@@ -389,7 +389,7 @@ class SqlMachine:
         to invalidate.
         """
 
-    def on_applied(self, index: int, note: bytes, pages: object = ()) -> None:  # noqa: ARG002 (the contract's shape)
+    def on_applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (the contract's shape)
         """Wake the change feeds that wait for this database."""
         self.notify_change()
 

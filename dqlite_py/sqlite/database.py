@@ -672,16 +672,16 @@ class Database:
         """Return whether the latest commit has reduced the number of pages."""
         return self._position.page_count < self.deltas.latest_commit_start.page_count
 
-    def append_entry_pages_to_wal(self, data: bytes) -> FrameBatch | CorruptFile:
+    def append_entry_pages_to_wal(self, data: bytes) -> CorruptFile | None:
         """Decode the pages of a committed Raft log entry, and append them to the WAL.
 
-        Returns the pages, or an error if one could not be reconstructed from its delta.
+        Returns an error if a page could not be reconstructed from its delta, and otherwise None.
         """
         batch = self.deltas.decode(data, self._position)
         self.inject_commit(batch)
         lost = next((number for number, image in batch.pages if not image), 0)
         if not lost:
-            return batch
+            return None
         size_bytes = self._file.xFileSize()
         if lost * self.page_size > size_bytes:
             detail = f"the file has only {size_bytes} bytes, and page {lost} is missing"

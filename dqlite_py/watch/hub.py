@@ -1,8 +1,7 @@
 """The watch hub, which delivers committed changes to all watchers on one member.
 
-The hub reads each new revision once, from its log entry or the database,
-finds the watchers whose ranges match, and queues responses on their streams.
-If a stream's queue is full, the hub stops sending new events to
+The hub reads each new revision from the database once, finds the watchers whose ranges match, and
+queues responses on their streams. If a stream's queue is full, the hub stops sending new events to
 the affected watcher. That watcher is then *unsynced*, and later catches up from the database. A
 slow client therefore delays no other client, and memory does not grow with its lag.
 """
@@ -24,7 +23,6 @@ from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort, SqlConnection
 from dqlite_py.seams import Random
-from dqlite_py.watch.entry_events import MAX_ENTRY_PAGES, MAX_ENTRY_PUTS, EntryEvents
 from dqlite_py.watch.history import (
     CHUNK_BYTES,
     HEADER_TAG,
@@ -95,7 +93,6 @@ class WatchHub:
         self._replica = replica
         self.machine = machine
         self._history = history
-        self._entries = EntryEvents(replica, history)
         self.limits = limits
         self._random = random
         self._index: WatcherIndex[Watcher] = WatcherIndex()
@@ -132,11 +129,8 @@ class WatchHub:
         """Notify the hub that the committed revision has advanced. Call it on the event loop."""
         if self._is_idle and not self._index.watcher_count and not self._progress_requests:
             self.delivered_revision = self.machine.revision  # no watchers, so do not wake the task
-            return
-        entry = self.machine.applied_puts
-        if entry is not None and entry.put_count <= MAX_ENTRY_PUTS and len(entry.pages) <= MAX_ENTRY_PAGES:
-            self._entries.pending.append(entry)
-        self._new_revision.set()
+        else:
+            self._new_revision.set()
 
     async def run(self) -> None:
         """Deliver events until cancelled, then end every open stream with ServerStopped."""
@@ -348,7 +342,6 @@ class WatchHub:
                 if self.delivered_revision < self.machine.revision:
                     await asyncio.sleep(0)
             self._new_revision.clear()
-            self._entries.pending.clear()
             self._is_idle = True
             await self._new_revision.wait()
             self._is_idle = False
@@ -366,12 +359,7 @@ class WatchHub:
             self.delivered_revision = last
             return
         try:
-            chunk = self._entries.take(
-                first,
-                self.machine.compact_revision,
-                self._index.groups_for_key,
-                with_prev_kv=self._prev_kv_watchers > 0,
-            ) or await self._read_new_events(first, last)
+            chunk = await self._read_new_events(first, last)
         except TRANSIENT_READ_ERRORS:
             chunk = None
         if chunk is not None:

@@ -181,7 +181,7 @@ def live_watch_program(server: ServerProcess, rng: Random) -> Iterator[object]:
 
 
 PROGRAMS: dict[Program, set[str]] = {
-    live_watch_program: {"entry-events"},
+    live_watch_program: {"key-value-encoding"},
     driver_program: {"grpc", "inline-query", "query-cache", "merged-inserts"},
     http_program: {"http1", "single-read", "single-write"},
     etcd_program: {

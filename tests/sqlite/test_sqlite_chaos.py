@@ -56,9 +56,7 @@ class Member:
 
     def catch_up(self, log: list[bytes]) -> None:
         for entry in log[self.applied :]:
-            assert not isinstance(self.database.append_entry_pages_to_wal(entry), Exception), (
-                "a delta rests on another page"
-            )
+            assert not self.database.append_entry_pages_to_wal(entry), "a delta rests on another page"
         self.applied = len(log)
 
     def checkpoint(self, meanwhile: Callable[[], None]) -> None:

@@ -115,7 +115,7 @@ class EntryApplier:
         if batch is None:
             return False
         self._applied.advance(index)
-        hosted.machine.on_applied(index, batch.metadata, batch.pages)
+        hosted.machine.on_applied(index, batch.metadata)
         batch.on_commit(batch)
         if hosted.db.has_overflow_frames:
             self._checkpointer.request_checkpoint()
@@ -362,13 +362,14 @@ class EntryApplier:
                 hosted.machine.before_apply(content.metadata)
         if hosted.partial_indexes is not None:
             await self._inject_parts(hosted, hosted.partial_indexes)
-        pages = await hosted.inject_frames(needed) if needed else {}
+        if needed:
+            await hosted.inject_frames(needed)
         for entry, content in run:
             self._advance(entry.index)
             if entry.index <= hosted.base_index:
                 hosted.skip_checkpointed_entry(entry.index, content)
             elif is_open:
-                hosted.machine.on_applied(entry.index, content.metadata, pages.get(entry.index, ()))
+                hosted.machine.on_applied(entry.index, content.metadata)
         return position + len(run)
 
     def _collect_run(

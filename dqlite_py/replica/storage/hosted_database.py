@@ -35,7 +35,7 @@ from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.loop.promise import Promise
-from dqlite_py.replica.contract import DatabaseStatus, PageImages, SqlConnection, StateMachine
+from dqlite_py.replica.contract import DatabaseStatus, SqlConnection, StateMachine
 from dqlite_py.replica.core.catalog import DatabaseRecord
 from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.replica.core.limits import ReplicaLimits
@@ -95,7 +95,6 @@ class SpeculativeBatch:
     results: list[Any] = field(default_factory=list)
     on_commit: Callable[[SpeculativeBatch], None] = _ignore_commit  # resolves the requests
     is_resolved: bool = False
-    pages: PageImages = ()  # only if it has exactly one log entry of its own
 
 
 @dataclass(slots=True)
@@ -223,35 +222,28 @@ class HostedDatabase:
                 f"term {entry.term}, but follows entry {previous} in term {entry_term}"
             )
 
-    async def inject_frames(self, batches: Sequence[tuple[int, FramesEntry]]) -> dict[int, PageImages]:
+    async def inject_frames(self, batches: Sequence[tuple[int, FramesEntry]]) -> None:
         """Append the page images of committed entries to the in-memory WAL, and make them visible.
 
         The entries are appended in order. Any uncommitted writes of this member must have been
         rolled back. A large transaction spans several entries. If one is in progress, the call must
         pass its last entry, and its earlier entries must already be in the WAL.
-
-        Returns the pages of each entry that is a whole, undamaged transaction, by log index.
         """
         assert not self.speculation
         assert not self.is_rolling_back
 
-        def job() -> list[frames.FrameBatch | CorruptFile]:
+        def job() -> list[CorruptFile | None]:
             return [self.db.append_entry_pages_to_wal(entry.frames) for _, entry in batches]
 
         size_bytes = sum(frames.decode_cost_bytes(entry.frames) for _, entry in batches)
         inline = size_bytes <= self._limits.max_inline_job_bytes
-        outcomes = await (self.writer.run_inline_if_idle(job) if inline else self.writer.run(job))
-        pages: dict[int, PageImages] = {}
-        for (index, _), outcome in zip(batches, outcomes, strict=True):
-            if isinstance(outcome, CorruptFile):
-                self._handle_missing_page(outcome)
-            elif self.partial_indexes is None:
-                pages[index] = outcome.pages
+        errors = await (self.writer.run_inline_if_idle(job) if inline else self.writer.run(job))
+        for damage in filter(None, errors):
+            self._handle_missing_page(damage)
         self._nonempty_wals[self.record.creation_index] = self
         self._track_first_unsaved(batches[0][0])
         self.last_write_index = self.visible_write_index = batches[-1][0]
         self.last_metadata = batches[-1][1].metadata
-        return pages
 
     def _handle_missing_page(self, error: CorruptFile) -> None:
         """Start a repair of the database file, because a log entry could not be applied to a page.

@@ -556,8 +556,6 @@ class WritePipeline:
             self._join_group(number, batch_requests, outcome, metadata, pages)
         else:
             batch = self._add_speculation(number, batch_requests, outcome, metadata)
-            if isinstance(outcome.batch, frames.FrameBatch):
-                batch.pages = outcome.batch.pages
             if self._propose_entry(batch, pages):
                 self._charge(batch.index, len(pages))
 

@@ -44,7 +44,6 @@ class FakeStore:
     latest: dict[bytes, FakeChange] = field(default_factory=dict)
     listeners: list[Callable[[int], None]] = field(default_factory=list)
     reads: int = 0
-    applied_puts: None = None
 
     def commit(self, *writes: tuple[bytes, bytes | None]) -> int:
         """Commit several writes as one revision (value None deletes), and notify the listeners."""

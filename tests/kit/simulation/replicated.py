@@ -74,7 +74,7 @@ def replicate(leader: Database, followers: Sequence[Database], *jobs: Job) -> Ba
         deltas = leader.deltas.encode(outcome.batch)
         leader.set_committed(outcome.position)
         for follower in followers:
-            assert not isinstance(follower.append_entry_pages_to_wal(deltas), Exception)
+            assert not follower.append_entry_pages_to_wal(deltas)
     return outcome
 
 

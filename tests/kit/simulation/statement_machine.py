@@ -32,7 +32,7 @@ class StatementMachine:
     def entry_metadata(self) -> bytes:
         return b""
 
-    def on_applied(self, index: int, note: bytes, pages: object = ()) -> None:
+    def on_applied(self, index: int, note: bytes) -> None:
         pass
 
     def before_apply(self, note: bytes) -> None:
