@@ -33,7 +33,7 @@ _ADD_K3S = f"""mkdir -p {CONFIG}.d && install /srv/dqlite_py/tests/install/k3s_s
     >/etc/systemd/system/k3s.service && systemctl daemon-reload"""
 _ADD_ETCD = f"""mkdir -p /{K3S_DATA}/db/etcd/member/wal && echo n1-0 >/{K3S_DATA}/db/etcd/name &&
     echo K10a::server:secret >/{K3S_DATA}/token"""
-_PACKAGE = "/root/dqlite-py_1.0.0_all.deb"
+_PACKAGE = "/mnt/dqlite-py_1.0.0_all.deb"
 _ADD_PACKAGE = f"""mkdir -p /var/lib/dpkg tree/DEBIAN && cd tree && touch file && md5sum file >DEBIAN/md5sums &&
     printf 'Package: dqlite-py\\nVersion: 1.0.0\\nArchitecture: all\\n' >DEBIAN/control &&
     printf '#!/bin/sh\\nsystemctl restart dqlite-py\\n' >DEBIAN/postinst && chmod +x DEBIAN/postinst &&
@@ -42,7 +42,7 @@ _ADD_PACKAGE = f"""mkdir -p /var/lib/dpkg tree/DEBIAN && cd tree && touch file &
 
 def _migrated_schedule(interval):
     settings = f"echo \"etcd-snapshot-schedule-cron: '@every {interval}'\" >{CONFIG}"
-    return f"{settings} && {_CREATE} --k3s --migrate --dry-run | grep -x ' *--snapshot-schedule=.*' >/root/result"
+    return f"{settings} && {_CREATE} --k3s --migrate --dry-run | grep -x ' *--snapshot-schedule=.*' >/mnt/result"
 
 
 def _playbook(name, **variables):
@@ -51,12 +51,12 @@ def _playbook(name, **variables):
     host |= {f"dqlite_py_{key}": value for key, value in {"quorum_timeout_s": 1, **variables}.items()}
     return (
         f"echo {shlex.quote(json.dumps({'server': {'hosts': {'n1': host}}}))} >inventory.json && "
-        "ANSIBLE_COLLECTIONS_PATH=/mnt ANSIBLE_HOME=/root ANSIBLE_PIPELINING=true /opt/dqlite-py/bin/python -m ansible "
-        f"playbook -i inventory.json dqlite_py.k3s.{name} | tee /dev/stderr | grep -o 'changed=[0-9]* ' >/root/result"
+        "ANSIBLE_COLLECTIONS_PATH=/mnt ANSIBLE_HOME=/mnt ANSIBLE_PIPELINING=true /opt/dqlite-py/bin/python -m ansible "
+        f"playbook -i inventory.json dqlite_py.k3s.{name} | tee /dev/stderr | grep -o 'changed=[0-9]* ' >/mnt/result"
     )
 
 
-# Every command must succeed on the release. It may write a further result to /root/result.
+# Every command must succeed on the release. It may write a further result to /mnt/result.
 PROCEDURES = {
     "flags": [
         f"{_INSTALL} -cluster-init=1 --address=127.0.0.1 --no-follow-address --max-txn-ops 5 --max-txn-ops 200",
@@ -71,7 +71,7 @@ PROCEDURES = {
         f"{small_bucket.START} && {_S3} {_CREATE} --snapshot-schedule=@yearly --snapshot-dir=s3://backups/edge",
         f"HTTP_PROXY={small_bucket.URL} {_INSTALL}",
         f"https_proxy={small_bucket.CLOSED_URL} dqlite-py service set --max-txn-ops 200",
-        f"HTTP_PROXY={small_bucket.CLOSED_URL} {_INSTALL} --dry-run -o json | grep '\"changed\"' >/root/result",
+        f"HTTP_PROXY={small_bucket.CLOSED_URL} {_INSTALL} --dry-run -o json | grep '\"changed\"' >/mnt/result",
     ],
     "intervals": [f"{_ADD_K3S} && {_ADD_ETCD}", *map(_migrated_schedule, ("6h", "45m", "5h", "48h"))],
     "k3s": [f"{_ADD_K3S} && {_CREATE} --k3s", f"{_INSTALL} --k3s", "systemctl stop k3s && dqlite-py status"],
@@ -97,10 +97,10 @@ def record_procedure(commit, commands):
 
 def _observe(machine, command):
     before = _invocations(machine)
-    done = machine.run(f"set -o pipefail; cd /root; rm -f result; ({command}) </dev/null")
+    done = machine.run(f"set -o pipefail; cd /mnt; rm -f result; ({command}) </dev/null")
     started = [unit for unit, now in _invocations(machine).items() if now not in ("", before[unit])]
     # The flags of a restore have no effect after the first start.
-    settings = machine.run("grep -hv -e '^#' -e '^--restore' /etc/dqlite-py/{flags,environment} /root/result").stdout
+    settings = machine.run("grep -hv -e '^#' -e '^--restore' /etc/dqlite-py/{flags,environment} /mnt/result").stdout
     return Observation(command, done.returncode, (started, settings), done.stderr[-1500:])
 
 
