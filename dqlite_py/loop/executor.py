@@ -16,13 +16,16 @@ T = TypeVar("T")
 class BoundedExecutor:
     """Runs blocking functions in threads, at most ``max_concurrent`` at a time; the rest wait."""
 
-    def __init__(self, max_concurrent: int, *, for_tenants: bool = False) -> None:
+    def __init__(
+        self, max_concurrent: int, *, for_tenants: bool = False, within: BoundedExecutor | None = None
+    ) -> None:
         """Create an executor that runs at most ``max_concurrent`` jobs at a time.
 
         Jobs normally run in asyncio's default thread pool. With ``for_tenants``, each job gets a
         new thread instead, so that SQL clients cannot fill the pool that logins and snapshots need.
+        With ``within``, that executor runs the jobs, so its limit applies too.
         """
-        self._for_tenants = for_tenants
+        self._for_tenants, self._within = for_tenants, within
         self._slots = asyncio.Semaphore(max_concurrent)
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:
@@ -36,7 +39,11 @@ class BoundedExecutor:
         executor = ThreadPoolExecutor(1, "sql-http") if self._for_tenants else None
         try:
             loop = asyncio.get_running_loop()
-            running = loop.run_in_executor(executor, partial(work, *arguments))
+            running: asyncio.Future[T] = (
+                loop.run_in_executor(executor, partial(work, *arguments))
+                if self._within is None
+                else loop.create_task(self._within.run(work, *arguments))
+            )
         except BaseException:
             self._slots.release()
             raise

@@ -18,6 +18,7 @@ from dqlite_py.system.disk import OsDisk
 T = TypeVar("T")
 
 CHUNK_BYTES: Final = 256 << 10
+MAX_THREADS: Final = 16  # of all requests together, so that a slow disk cannot exhaust the task limit
 NO_SPACE_MESSAGE: Final = (
     "the server's data directory has too little free space for a temporary copy, and nothing was "
     "changed: free some space and retry"
@@ -31,12 +32,12 @@ class RequestTempFiles:
     thread.
     """
 
-    def __init__(self, directory: str, long_jobs: asyncio.Semaphore) -> None:
+    def __init__(self, directory: str, long_jobs: asyncio.Semaphore, threads: BoundedExecutor) -> None:
         self._directory = Path(directory)
         self._long_jobs = long_jobs
         self._cleanup = ExitStack()
         # Runs this request's jobs in order, and the cleanup after them.
-        self.executor = BoundedExecutor(1, for_tenants=True)
+        self.executor = BoundedExecutor(1, within=threads)
         self.is_closed = False  # tells a long job to stop
 
     async def run(self, job: Callable[..., T], *arguments: Any) -> T:
@@ -112,13 +113,14 @@ class TempFileDirectory:
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._long_jobs = asyncio.Semaphore(2)
+        self._threads = BoundedExecutor(MAX_THREADS, for_tenants=True)
 
     @asynccontextmanager
     async def for_request(self) -> AsyncIterator[RequestTempFiles]:
         """Provide the temporary files of one request as a context manager, which removes them on
         exit.
         """
-        scratch = RequestTempFiles(self._directory, self._long_jobs)
+        scratch = RequestTempFiles(self._directory, self._long_jobs, self._threads)
         try:
             yield scratch
         finally:
