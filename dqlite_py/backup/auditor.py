@@ -14,7 +14,6 @@ from dqlite_py.backup.assessment import HistoryGauge, KnownBackups
 from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.file_checker import FileCheck, FileChecker
 from dqlite_py.backup.health import AuditResult
-from dqlite_py.backup.missing_record import MissingRecord
 from dqlite_py.backup.snapshot_file import SnapshotRefused, Tick
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
@@ -48,7 +47,6 @@ class BackupAuditor:
     """Checks a destination after each snapshot, on request, and at long intervals. It changes no backup."""
 
     _destination: BackupDestination
-    _missing_record: MissingRecord
     _replica: Replica
     _retention_count: int
     _clock: Clock
@@ -106,14 +104,14 @@ class BackupAuditor:
     ) -> AuditResult:
         """Check the files and assess them. Blocks, so it runs in a worker thread."""
         if not self._has_loaded_record:
-            self._known.add_missing(self._missing_record.load(cluster_id))
+            self._known.add_missing(self._destination.missing_record.load(cluster_id))
             self._has_loaded_record = True
         self._destination.mount.check()
         check = self._checker.check(cluster_id, now_s, tick)
         self._file_count, self._is_complete = check.file_count, check.is_complete
         if check.inventory.is_forked(cluster_id):  # the archiver reports it, and the remedy is to move all files
             self._known, self._gauge = KnownBackups(), HistoryGauge(self._destination.history_s)
-            self._missing_record.store(cluster_id, {})
+            self._destination.missing_record.store(cluster_id, {})
             return AuditResult()
         return self._assess(check, cluster_id, applied_index, time, now_s)
 
@@ -123,7 +121,7 @@ class BackupAuditor:
         timeline = check.inventory.timeline(cluster_id)
         intact = assessment.intact_part(timeline, check.damage)
         missing = self._known.update(timeline, intact.recoverable_index(), applied_index)
-        self._missing_record.store(cluster_id, missing)
+        self._destination.missing_record.store(cluster_id, missing)
         damage = assessment.classify_damage(check.inventory, cluster_id, check.damage, missing)
         short_s = None
         if self._destination.history_s and time.is_reliable:

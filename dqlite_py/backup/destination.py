@@ -15,6 +15,7 @@ from dqlite_py.backup.fingerprints import Fingerprints
 from dqlite_py.backup.health import DestinationHealth
 from dqlite_py.backup.history import AppliedLog, applied_entry, fingerprint_in_log, mark_in_log, marks_differ
 from dqlite_py.backup.inventory import ListedSnapshot, Timeline, fork_marker_name
+from dqlite_py.backup.missing_record import MissingRecord
 from dqlite_py.backup.mounts import MountGuard
 from dqlite_py.backup.segments import ArchiveSegment
 from dqlite_py.backup.storage import SnapshotRefused
@@ -33,6 +34,7 @@ class BackupDestination:
     health: DestinationHealth
     mount: MountGuard  # check it before each listing and each new backup
     fingerprints: Fingerprints
+    missing_record: MissingRecord
     history_s: float = 0.0  # the age limit of a bounded archive (``--snapshot-history``); 0 for any other
     was_cut_for_size: bool = False  # this process has trimmed that archive to its size limit
     # The archiver sets this when its changes have no snapshot to be replayed on.

@@ -91,10 +91,7 @@ class BackupService:
                     destination, replica, self._sampler, reclaimer, clock, self._retain_log, revisions
                 )
                 self._archivers.append(archiver)
-        self._auditors: list[BackupAuditor] = []
-        for destination, setting in zip(destinations, MOUNT_FILES, strict=False):
-            missing = MissingRecord(destination.location, Path(member.data_dir, setting + MISSING_SUFFIX))
-            self._auditors.append(BackupAuditor(destination, missing, replica, config.retention, clock, auto_restores))
+        self._auditors = [BackupAuditor(one, replica, config.retention, clock, auto_restores) for one in destinations]
         health.audit_requests += [auditor.refresh for auditor in self._auditors]
         for mirror in destinations[1:]:
             mirror.check_new_timeline = self._require_first_snapshot
@@ -268,6 +265,7 @@ def _destinations(
             DestinationHealth(place, archive_interval_s=config.archive_interval_s),
             MountGuard(place, Path(member.data_dir, mount_file)),
             Fingerprints(place, Path(member.data_dir, setting + FINGERPRINTS_SUFFIX)),
+            MissingRecord(place, Path(member.data_dir, setting + MISSING_SUFFIX)),
         )
         for place, (setting, mount_file) in zip(places, MOUNT_FILES.items(), strict=False)
     )

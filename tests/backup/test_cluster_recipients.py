@@ -19,6 +19,7 @@ from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import AgeRecipients
 from dqlite_py.backup.fingerprints import Fingerprints
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
+from dqlite_py.backup.missing_record import MissingRecord
 from dqlite_py.backup.mounts import MountGuard
 from dqlite_py.backup.recipients import CALL_TIMEOUT_S, INHERITED_RECIPIENTS_FILE, POLL_INTERVAL_S, ClusterRecipients
 from dqlite_py.cli.main import main
@@ -96,6 +97,7 @@ class SimulatedMember:
                 DestinationHealth(""),
                 MountGuard(str(self.directory), self.directory / "mount"),
                 Fingerprints("", Path()),
+                MissingRecord("", Path()),
             )
             recipients = ClusterRecipients(replica, own, str(self.directory), [self.destination], BackupHealth())  # type: ignore[arg-type]
             await recipients.start()
