@@ -22,7 +22,7 @@ from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Layout, Program, known
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.recovery.unfinished import unfinished_recoveries
 from dqlite_py.cli.snapshot_options import SourceCommand, recovery_target_options
-from dqlite_py.cli.suggestions import SuggestingGroup
+from dqlite_py.cli.suggestions import SuggestingCommand, SuggestingGroup
 from dqlite_py.config import parsing
 from dqlite_py.errors import DqliteError, InvalidSetting
 from dqlite_py.system.escaping import printable
@@ -38,6 +38,10 @@ _EXTERNAL_COMMANDS = {
     "logs": "journalctl -u dqlite-py",
     **{word: f"systemctl {word} dqlite-py" for word in ("restart", "start", "status", "stop")},
 }
+
+
+class _RestoreCommand(SourceCommand, SuggestingCommand):
+    """Refuses an unquoted time, and an option that would take the next one, such as --dry-run, for its value."""
 
 
 class _Service(SuggestingGroup):
@@ -267,7 +271,7 @@ def reset(layout: Layout, **options: str | None) -> None:
     commands.reset_service(layout, _as_flags(options))
 
 
-@command.command(cls=SourceCommand)
+@command.command(cls=_RestoreCommand)
 @click.argument("path", required=False)
 @recovery_target_options
 @click.option("--identity", metavar="FILE", help="File with the age private key that decrypts the backup.")
