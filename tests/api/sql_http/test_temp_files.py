@@ -1,5 +1,7 @@
 """The temporary files of uploads and backups."""
 
+from __future__ import annotations
+
 import asyncio
 import threading
 from pathlib import Path
