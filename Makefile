@@ -14,7 +14,7 @@ LIBRARIES := $(VENV)/.libraries-installed
 DOCS := $(VENV)/.docs-installed
 WITH_TRANSCRIPTS := RAFT_TESTDATA="$$(sh .ci/raft-testdata)"
 
-.PHONY: help venv libraries demo docs check test test-all release-check nightly lowest mutants surface coverage lint transcripts sim alchemy django kubernetes k3s conformance machines soak jepsen noisy proto pins bench bench-sql profile diff compatibility dist packages release clean
+.PHONY: help venv libraries demo docs check test test-all release-check nightly lowest mutants surface coverage lint transcripts sim alchemy django kubernetes k3s conformance outside machines soak jepsen noisy proto pins bench bench-sql profile diff compatibility dist packages release clean
 
 help:
 	@echo "make demo           start three servers on this machine for a guided tour; installs what it needs"
@@ -33,6 +33,7 @@ help:
 	@echo "make kubernetes     run Kubernetes on this server and on etcd; KUBERNETES=--short is quicker"
 	@echo "make k3s            set up, upgrade and recover real k3s nodes by the manual; K3S='-k witness' selects"
 	@echo "make conformance    run Kubernetes' conformance tests on three k3s servers; CONFORMANCE=--faults adds faults"
+	@echo "make outside        run etcd's robustness check, Kubernetes' storage tests and Patroni; OUTSIDE='-k patroni' selects"
 	@echo "make machines       test the packages on emulated Debian machines; MACHINE_TESTS='-k aarch64' selects"
 	@echo "make soak           run 1,000 Kubernetes nodes for 70 minutes, on this server and on etcd"
 	@echo "make diff           compare this server with the real etcd on random requests"
@@ -202,6 +203,10 @@ k3s: $(DEV)
 
 conformance: $(DEV)
 	$(BIN)/python -m tests.kubernetes.conformance $(CONFORMANCE)
+
+# The first run builds etcd and the suites. A missing requirement is a failure.
+outside: $(DEV)
+	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/outside/test_*.py $(OUTSIDE)
 
 machines: $(DEV)
 	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/machines/test_*.py $(MACHINE_TESTS)

@@ -12,6 +12,7 @@ from typing import Final
 
 K3S_FILES: Final = "tests/install/test_real_k3s*.py"  # `make k3s` runs them
 MACHINE_FILES: Final = "tests/machines/test_*.py"  # `make machines` runs them
+OUTSIDE_FILES: Final = "tests/outside/test_*.py"  # `make outside` runs them
 DIRECTORIES_BY_GROUP: Final = {
     "tests/replication": "raft journal vfs sqlite replica peers simulation",
     "tests/recovery": "accidents backup cluster operators transfer upgrade",
@@ -24,7 +25,7 @@ DIRECTORIES_BY_GROUP: Final = {
 OTHER_GROUP: Final = "tests/other"
 MANUAL_GROUP: Final = "tests/manual"  # it takes the files that read Markdown from the other groups
 MARKDOWN_GROUPS: Final = (MANUAL_GROUP, "tests/install")  # a wheel contains the README
-TARGETS_WITHOUT_MARKDOWN: Final = ("alchemy", "diff", "django", "jepsen", "noisy", "sim")
+TARGETS_WITHOUT_MARKDOWN: Final = ("alchemy", "diff", "django", "jepsen", "noisy", "outside", "sim")
 # The verdict of the noisy neighbours needs two idle cores, and installations boot several machines.
 NIGHTLY_PROCESSES: Final = {"tests/tools": 1, "tests/install": 2}
 # With --long, some quick tests also do more, so the quick tests run here too.
@@ -75,6 +76,7 @@ def nightly_checks(root: Path, seed: int) -> Checks:
         **_target("k3s", "K3S=", "K3S_STEPS="),
         **_target("conformance", f"CONFORMANCE=--seed={seed}"),
         "conformance-faults": Check(("make", "conformance", f"CONFORMANCE=--faults --seed={seed}")),
+        **_target("outside", f"OUTSIDE=--seed-offset={seed}"),
         **_target("machines", "MACHINE_TESTS="),
         **_target("jepsen", f"MATRIX=--seed={seed} {WHOLE_MATRIX}"),
         **_target("diff", f"DIFF=--seed={seed}"),
@@ -118,7 +120,7 @@ def _files_by_group(root: Path) -> dict[str, list[str]]:
         group = group_by_directory.get(file.split("/")[1], OTHER_GROUP)
         if file in readers and group not in MARKDOWN_GROUPS:
             group = MANUAL_GROUP
-        if not any(fnmatchcase(file, pattern) for pattern in (K3S_FILES, MACHINE_FILES)):
+        if not any(fnmatchcase(file, pattern) for pattern in (K3S_FILES, MACHINE_FILES, OUTSIDE_FILES)):
             groups.setdefault(group, []).append(file)
     return groups
 

@@ -26,6 +26,8 @@ NIGHTLY_ONLY: Final = (
     "tests/replica/test_replica_power_cuts.py",
     # It installs three versions of Kubernetes.
     "tests/accidents/test_accidents.py::test_an_upgraded_",
+    # Other projects' suites, each of which also runs on etcd.
+    "tests/outside/",
     # Large amounts of data or load.
     "tests/interop/test_go_client_load.py",
     "tests/interop/test_many_leases.py",
@@ -44,7 +46,7 @@ REQUIRED_FOR_RELEASE: Final = (
     "tests/install/test_builds.py::test_every_feature_works",
     "tests/install/test_containerfile.py::test_three_unprivileged_containers_",
     "tests/install/test_package.py",
-    "tests/install/test_real_k3s.py::test_a_released_cluster_is_upgraded_in_place[0.6.0-",
+    "tests/install/test_real_k3s.py::test_the_package_of_the_previous_release_",
     "tests/install/test_real_k3s.py::test_k3s_keeps_its_objects_and_pods_",
     "tests/install/test_real_k3s_readme.py",
     "tests/install/test_system_packages.py::test_upgrade_and_removal_keep_the_data_and_settings[deb]",

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from harness import released
 from harness.toolchains import conda_programs
 from tests.kit.requirements import require_program
 from tests.run import checks, sampling
@@ -71,7 +70,7 @@ def test_every_long_test_belongs_to_the_release_check_or_to_the_night(long_tests
 def test_both_commands_collect_each_test_file_once(release, nightly):
     files = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py"))
     assert files_of(nightly) == files
-    assert files_of(release) == [file for file in files if not file.startswith("tests/machines/")]
+    assert files_of(release) == [file for file in files if not file.startswith(("tests/machines/", "tests/outside/"))]
 
 
 def test_a_renamed_test_cannot_leave_the_release_check_unnoticed(long_tests):
@@ -80,13 +79,15 @@ def test_a_renamed_test_cannot_leave_the_release_check_unnoticed(long_tests):
 
 
 def test_a_release_requires_the_upgrades_from_earlier_releases(long_tests, release):
-    (with_k3s,) = (test for test in long_tests if "test_real_k3s.py" in test and released.PREVIOUS in test)
+    (with_k3s,) = (test for test in long_tests if "test_real_k3s.py::test_the_package_of_the_previous_" in test)
     upgrades = [with_k3s, *(test for test in long_tests if test.startswith("tests/upgrade/"))]
     assert not any(map(sampling.is_nightly_only, upgrades))
     assert "--allowed-skips=/dev/null" in words_of(release["k3s"])
 
 
-@pytest.mark.parametrize("name", ["tests/sql", "sim", "jepsen", "diff", "compatibility", "noisy", "conformance-faults"])
+@pytest.mark.parametrize(
+    "name", ["tests/sql", "sim", "jepsen", "diff", "compatibility", "noisy", "conformance-faults", "outside"]
+)
 def test_the_seed_of_a_night_reaches_each_sweep(nightly, name):
     assert any(word.endswith(f"={SEED}") for word in words_of(nightly[name]))
 
