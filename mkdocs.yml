@@ -110,6 +110,7 @@ nav:
       - metrics.md
       - limits.md
       - performance.md
+      - outside-suites.md
       - compatibility.md
       - comparison.md
       - high-availability.md
