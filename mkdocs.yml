@@ -14,7 +14,6 @@ exclude_docs: |
   __pycache__/
 not_in_nav: |
   decisions/0*.md
-  /embedding.md
   /k3s-upgrades.md
   /packages.md
   /recovery.md
