@@ -1,8 +1,9 @@
-"""The faults of a run. Each lasts for a number of revisions, so a slow machine tests as much as a fast one."""
+"""The faults of a run, and the phases of traffic during and between them."""
 
 from __future__ import annotations
 
 import signal
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from itertools import permutations
@@ -15,6 +16,7 @@ from tests.outside.robustness.history import Traffic
 
 POLL_S: Final = 0.1
 STEP_REVISIONS: Final = 10
+MIN_PHASE_S: Final = 2.5  # enough for an election timeout, and for several compactions and watches
 
 Fault = Callable[[Cluster, ServerProcess], AbstractContextManager[None]]
 
@@ -30,6 +32,13 @@ def wait_revisions(member: ServerProcess, count: int) -> None:
     # Each step has its own deadline, so only a cluster that stalls fails.
     for goal in (*range(start + STEP_REVISIONS, start + count, STEP_REVISIONS), start + count):
         eventually(lambda goal=goal: member.client.revision() >= goal, f"{member.name} at {goal}", poll_s=POLL_S)
+
+
+def wait_phase(member: ServerProcess, revisions: int) -> None:
+    """Wait for a number of revisions, which a slow machine needs, and for a minimum time, which a fast one needs."""
+    end_s = time.monotonic() + MIN_PHASE_S
+    wait_revisions(member, revisions)
+    time.sleep(max(0.0, end_s - time.monotonic()))
 
 
 def _others(cluster: Cluster, victim: ServerProcess) -> list[ServerProcess]:
@@ -88,7 +97,7 @@ def outlast(cluster: Cluster, fault: Fault, victim: ServerProcess, revisions: in
     majority = _others(cluster, victim)
     with fault(cluster, victim):
         cluster.wait_leader(among=majority)
-        wait_revisions(majority[0], revisions)
+        wait_phase(majority[0], revisions)
 
 
 @contextmanager

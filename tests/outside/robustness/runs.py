@@ -23,7 +23,7 @@ FAULTS: Final[dict[str, tuple[faults.Fault, ...]]] = {
 }
 KILL_ALL: Final = "kill-all"
 SCENARIOS: Final = (*(f"{fault}-{role}" for fault in FAULTS for role in ("leader", "follower")), KILL_ALL)
-REVISIONS_PER_PHASE: Final = (120, 240)  # the bounds of a random number
+REVISIONS_PER_PHASE: Final = (150, 250)  # the bounds of a random number
 KEPT: Final = REPOSITORY / "build/robustness"
 
 
@@ -59,7 +59,7 @@ def record_scenario(cluster: Cluster, generator: str, scenario: str, history: Pa
 def _wait_healthy_phase(cluster: Cluster, random: Random) -> None:
     for member in cluster.members:
         faults.wait_revisions(member, 0)
-    faults.wait_revisions(cluster.members[0], random.randint(*REVISIONS_PER_PHASE))
+    faults.wait_phase(cluster.members[0], random.randint(*REVISIONS_PER_PHASE))
 
 
 def _inject(cluster: Cluster, traffic: Traffic, scenario: str, number: int, random: Random) -> None:
