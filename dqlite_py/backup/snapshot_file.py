@@ -17,6 +17,7 @@ Everything here blocks and works on real files that no server has open.
 
 from __future__ import annotations
 
+import errno
 import os
 import time
 import zlib
@@ -439,6 +440,18 @@ def read_encrypted_manifest(
         return snapshot.manifest
 
 
+def _open_zip(file: IO[bytes]) -> zipfile.ZipFile:
+    """Read the directory of a ZIP file. A failed read raises OSError, although zipfile reports it as damage."""
+    import zipfile
+
+    try:
+        return zipfile.ZipFile(file)
+    except zipfile.BadZipFile as error:
+        if isinstance(failure := error.__context__, OSError) and failure.errno not in (None, errno.EINVAL):
+            raise failure from None
+        raise
+
+
 class _BareDatabase:
     """The file that ``etcdctl snapshot save`` writes: etcd's database followed by its SHA-256.
 
@@ -577,8 +590,6 @@ class SnapshotFileReader:
             ) from error
 
     def _open_content(self, prefix: bytes) -> SnapshotManifest:
-        import zipfile
-
         if prefix.startswith(_BOLT_MAGIC, _BOLT_MAGIC_OFFSET):
             raise self._refused(
                 f"it is an etcd snapshot; convert it with `dqlite-py import etcd {self.path} NEW{SNAPSHOT_SUFFIX}`"
@@ -588,7 +599,7 @@ class SnapshotFileReader:
             step = "decrypt it with `age -d`" if self.is_encrypted else "download it"
             raise self._refused(f"a file from `etcdctl snapshot save` must be local and unencrypted; {step} first")
         with self._translate_errors():
-            self._file: Any = _BareDatabase(self._raw_file) if is_bare else zipfile.ZipFile(self._raw_file)
+            self._file: Any = _BareDatabase(self._raw_file) if is_bare else _open_zip(self._raw_file)
         return self._synthesize_manifest() if is_bare else self._read_manifest()
 
     def _synthesize_manifest(self) -> SnapshotManifest:

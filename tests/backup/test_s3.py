@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -593,6 +594,28 @@ def test_a_restore_from_a_bucket_skips_damage_and_leaves_nothing_if_it_fails(
     capsys.readouterr()
     assert main(["snapshot", "restore", place, *flags]) == 0
     assert (restored_key_count(tmp_path / "new"), backups.snapshot in capsys.readouterr().err) == (8, True)
+
+
+def test_a_failed_download_is_no_reason_to_restore_an_older_snapshot(
+    proxy: FaultInjectingProxy, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each request of a restore fails in turn. zipfile reports some of these failures as damage."""
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    padding = incompressible(tmp_path / "app", 200 << 10)
+    for revision in (5, 6):
+        origin = replace(ORIGIN, index=ORIGIN.index + revision, unix_time_s=ORIGIN.unix_time_s + revision)
+        sources = [keyspace(tmp_path / f"etcd{revision}", revision), padding]
+        snapshot_file.write_snapshot(f"{place}/saved-{int(origin.unix_time_s)}.zip", origin, sources)
+
+    def restore(failing: int) -> int:
+        proxy.requests.clear()
+        proxy.choose_fault = lambda _: "unavailable" * (len(proxy.requests) == failing)
+        return main(["snapshot", "restore", f"{place}/", f"--data-dir={tmp_path}/new{failing}"])
+
+    assert restore(0) == 0
+    newest = restored_key_count(tmp_path / "new0")
+    for failing in range(1, len(proxy.requests) + 1):
+        assert restore(failing) == 1 or restored_key_count(tmp_path / f"new{failing}") == newest, failing
 
 
 def test_a_restore_from_a_bucket_does_not_download_what_it_cannot_store(
