@@ -57,6 +57,25 @@ def test_a_snapshot_stays_if_its_file_is_too_small_to_make_room_for_writes(tmp_p
     play_sql(tmp_path, scene)
 
 
+def test_a_snapshot_gives_way_if_its_file_makes_room_for_deletions(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await execute(leader, "CREATE TABLE big AS SELECT randomblob(1000000) AS b FROM (VALUES (1), (2), (3), (4))")
+        leader.disk.capacity = 1 << 30
+        with begin(leader) as spilling:
+            await read(spilling)
+            await execute(leader, "UPDATE big SET b = randomblob(1000000)")
+            await leader.replica.checkpoint()
+            reserve_bytes = leader.replica.space_report().floors.reserve_bytes
+            leader.disk.fill(leaving_bytes=reserve_bytes - (1 << 20))
+            await asyncio.sleep(5)
+            with pytest.raises(errors.SnapshotLost):
+                await read(spilling)
+            assert leader.replica.space_report().available_bytes > reserve_bytes
+
+    play_sql(tmp_path, scene)
+
+
 def test_only_a_snapshot_with_a_file_gives_way_to_writes_on_a_filling_disk(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

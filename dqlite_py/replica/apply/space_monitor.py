@@ -152,7 +152,7 @@ class SpaceMonitor:
         self._report_full_disk(report)
         self._shorten_log_if_short(report)
         floors = report.floors
-        for floor_bytes in (floors.keys_bytes, floors.sql_in_place_bytes, floors.sql_bytes):
+        for floor_bytes in (floors.reserve_bytes, floors.keys_bytes, floors.sql_in_place_bytes, floors.sql_bytes):
             if report.available_bytes < floor_bytes:  # an idle reader must not be why writes are refused
                 self._checkpointer.free_spilled_pages(floor_bytes - report.available_bytes)
                 break
