@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import wraps
 from typing import Any
 
@@ -78,9 +79,23 @@ class SourceCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the command line. Raises click.UsageError."""
-        if advice := unquoted_time_advice(args):
+        if (advice := unquoted_time_advice(args)) and not self._names_snapshot(args):
             raise click.UsageError(advice, ctx)
         return super().parse_args(ctx, args)
+
+    def _names_snapshot(self, args: list[str]) -> bool:
+        """Return whether the only argument is a snapshot that exists. Parsing all options would print their times."""
+        from dqlite_py.backup import storage
+        from dqlite_py.cli.service_backups import find_snapshot
+
+        with suppress(click.UsageError, storage.SnapshotRefused), click.Context(self) as trial:
+            values, further, _ = self.make_parser(trial).parse_args(list(args))
+            for parameter in self.params:
+                if parameter.name in ("path", "directory"):
+                    parameter.handle_parse_result(trial, values, [])
+            if "directory" in trial.params and not further:
+                return storage.exists(find_snapshot(trial.params["path"], trial.params["directory"]))
+        return False
 
 
 def recovery_target_options(function: Callable[..., None]) -> Callable[..., None]:

@@ -289,7 +289,11 @@ def test_an_unquoted_time_is_refused_with_its_quoted_form(cluster, command, word
     assert (report.code, advice in report.errors, "means" in report.errors) == (2, True, False)
 
 
-def test_a_source_that_is_named_like_a_time_may_follow_a_day(cluster, tmp_path, monkeypatch):
+@pytest.mark.parametrize("directory", [".", "backups"])
+def test_a_source_that_is_named_like_a_time_may_follow_a_day(cluster, tmp_path, monkeypatch, directory):
     monkeypatch.chdir(tmp_path)
-    write_snapshot("14:02", ORIGIN, [keyspace(tmp_path / "etcd")])
-    assert cluster.history("--since", "yesterday", "14:02").code == 0
+    (tmp_path / directory).mkdir(exist_ok=True)
+    write_snapshot(f"{directory}/14:02", ORIGIN, [keyspace(tmp_path / "etcd")])
+    words = f"--dir={directory}", "--since", "yesterday"
+    assert cluster.history(*words, "14:02").code == 0
+    assert "--since 'yesterday 14:03'" in cluster.history(*words, "14:03").errors
