@@ -154,7 +154,7 @@ def _unused_value_notices(
     token, validity = sources.find("initial-cluster-token"), sources.find("self-signed-cert-validity")
     is_member = data_directory.has_member_data(data_dir)
     if token and values["initial-cluster-token"] != JoinConfig().cluster_token and (is_member or values["server"]):
-        reason = "it applies only when a cluster is created; to change the secret, run `dqlite-py token rotate`"
+        reason = "it applies only when a cluster is created, so you can keep or remove it"
         yield IneffectiveSettingNotice(token.source, reason)
     is_automatic = any(values[f"{port}auto-tls"] and not values[f"{port}cert-file"] for port in ("", "peer-"))
     if validity and values["self-signed-cert-validity"] != SecurityConfig().self_signed_years and not is_automatic:

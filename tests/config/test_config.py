@@ -94,6 +94,7 @@ def test_an_unused_cluster_token_or_validity_gets_a_notice(flags, has_data, is_u
         (tmp_path / "identity.json").touch()
     notices = load({**flags, "data-dir": str(tmp_path)}, {}, {}).notices
     assert [notice.setting for notice in notices] == [f"--{next(iter(flags))}"] * is_unused
+    assert not any("token rotate" in notice.reason for notice in notices)  # that would change --token instead
 
 
 def test_the_downgrade_window_is_accepted_with_a_notice() -> None:
