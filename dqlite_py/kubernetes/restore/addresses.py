@@ -43,18 +43,31 @@ def keep_cluster_ips(service: StoredObject, current: StoredObject) -> None:
         edited.spec.cluster_ip, edited.spec.cluster_ips[:] = existing.cluster_ip, existing.cluster_ips
 
 
-def release_taken_pod_cidrs(step: Step, node: StoredObject, cluster: ObservedKeys) -> None:
-    """Remove the pod CIDRs of a Node if another one has any of them, so that Kubernetes assigns free ones."""
-    with node.edit(pb.Node) as edited:
-        for _, other in cluster.keyring.objects(prefix_of("nodes")):
-            spec = other.read(pb.Node).spec
-            if taken := {edited.spec.pod_cidr, *edited.spec.pod_cidrs} & {spec.pod_cidr, *spec.pod_cidrs} - {""}:
-                edited.spec.ClearField("pod_cidr")
-                edited.spec.ClearField("pod_cidrs")
-                step.notes.append(
-                    f"node {other.metadata.name} now has its pod CIDR {min(taken)}, so Kubernetes assigns another. "
-                    "Reboot the restored machine, so that its pods get new addresses"
-                )
+class PodCidrs:
+    """The pod CIDRs of the existing Nodes, and of those that one plan restores."""
+
+    def __init__(self, cluster: ObservedKeys) -> None:
+        nodes = (node for _, node in cluster.keyring.objects(prefix_of("nodes")))
+        self._holders = {cidr: node.metadata.name for node in nodes for cidr in _pod_cidrs(node)}
+
+    def assign(self, step: Step, node: StoredObject) -> None:
+        """Let a Node keep its pod CIDRs, or remove them if any is taken, so that Kubernetes assigns free ones."""
+        cidrs = _pod_cidrs(node)
+        if not (taken := min(cidrs & self._holders.keys(), default="")):
+            self._holders |= dict.fromkeys(cidrs, node.metadata.name)
+            return
+        with node.edit(pb.Node) as edited:
+            edited.spec.ClearField("pod_cidr")
+            edited.spec.ClearField("pod_cidrs")
+        step.notes.append(
+            f"node {self._holders[taken]} now has its pod CIDR {taken}, so Kubernetes assigns another. "
+            "Reboot the restored machine, so that its pods get new addresses"
+        )
+
+
+def _pod_cidrs(node: StoredObject) -> set[str]:
+    spec = node.read(pb.Node).spec
+    return {spec.pod_cidr, *spec.pod_cidrs} - {""}
 
 
 def _family(address: Address) -> type[int | IPv4Address | IPv6Address]:

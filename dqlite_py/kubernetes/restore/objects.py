@@ -252,7 +252,7 @@ class ObjectPlanner:
             case "services":
                 self._allocator.assign(step, content)
             case "nodes":
-                addresses.release_taken_pod_cidrs(step, content, self._cluster)
+                self._pod_cidrs.assign(step, content)
             case "statefulsets" if step.action is Action.RESTORE:
                 self._require_claims(one, content)
             case "secrets" if content.account_uid and content.read(pb.Secret).type == ACCOUNT_CREDENTIAL:
@@ -280,6 +280,10 @@ class ObjectPlanner:
         keys = [one.key for one in keyspace.scan(kubernetes.K3S_BOOTSTRAP_PREFIX)]
         self._cluster.prefetch(keys)
         return keys
+
+    @cached_property
+    def _pod_cidrs(self) -> addresses.PodCidrs:
+        return addresses.PodCidrs(self._cluster)
 
     @cached_property
     def _allocator(self) -> addresses.AddressAllocator:

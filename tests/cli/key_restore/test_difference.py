@@ -200,6 +200,16 @@ def test_a_node_returns_without_a_pod_cidr_that_another_one_has(cluster, cidr, k
     assert ("10.42.1.0/24" in report.output) == (not kept)
 
 
+def test_only_one_of_two_restored_nodes_keeps_the_pod_cidr_that_both_had(cluster):
+    keys = []
+    for name in ("first", "second"):
+        keys.append(add(cluster, "Node", name, spec={"pod_cidr": "10.42.1.0/24", "pod_cidrs": ["10.42.1.0/24"]}))
+        cluster.delete(keys[-1])
+    report = cluster.restore("--object=node/first", "--object=node/second")
+    cidrs = sorted(read(cluster, key).read(pb.Node).spec.pod_cidr for key in keys)
+    assert (report.code, cidrs) == (0, ["", "10.42.1.0/24"])
+
+
 def test_a_busy_cluster_gets_a_summary_that_keeps_the_accident_and_counts_the_rest(cluster):
     lost = [add(cluster, "Secret", f"other/{number}") for number in range(100)]
     for number in range(40):
