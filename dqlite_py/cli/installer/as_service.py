@@ -44,7 +44,7 @@ def store_proxy(choices: Choices, program: Program) -> Step:
         if not has_user(choices.settings.layout.name):  # a dry run on a new machine cannot try
             return True
         if not (faults := bucket_faults({})):
-            say(f"The service reaches S3 without the given {names}. To use a proxy anyway, set it in {path}.")
+            say(f"The service works without the given {names}. To use a proxy anyway, set it in {path}.")
         elif len(with_proxy := bucket_faults(choices.proxy)) < len(faults):
             return True
         else:
