@@ -95,7 +95,7 @@ def test_a_wrong_value_at_a_past_revision_is_rejected(history):
 def test_a_lost_watch_event_is_rejected(history):
     def drop_a_response(watches: Records) -> bool:
         for watch in watches:
-            with_events = [response for response in watch["Responses"] if response.get("Events")]
+            with_events = [response for response in watch.get("Responses", ()) if response.get("Events")]
             if len(with_events) >= 3:
                 watch["Responses"].remove(with_events[1])
                 return True
