@@ -82,8 +82,10 @@ def test_alerts_and_dashboard_use_only_existing_metrics() -> None:
 
 
 def test_the_manual_has_instructions_for_each_alert() -> None:
-    table = PAGE.read_text().partition("| Alert | Action |\n")[2]
-    assert re.findall(r"^\| (\w+) \|", table, re.MULTILINE) == [rule["alert"] for rule in rules()]
+    table = PAGE.read_text().partition("| Alerts | Subject |\n")[2].partition("\n\n")[0]
+    listed = [name for cell in re.findall(r"^\| ([\w, ]+) \|", table, re.MULTILINE) for name in cell.split(", ")]
+    assert sorted(listed) == sorted(rule["alert"] for rule in rules())
+    assert all(rule["annotations"]["description"] for rule in rules())
 
 
 def test_prometheus_understands_the_dashboard(tmp_path: Path) -> None:
