@@ -33,7 +33,7 @@ VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH")
 
 
 class NotInClone(Exception):
-    """The commit of a release is missing from this clone, for example a shallow one."""
+    """The commit of a release cannot be read, because git is missing or the clone is shallow."""
 
 
 def source(commit: str = PREVIOUS) -> Path:
@@ -42,6 +42,8 @@ def source(commit: str = PREVIOUS) -> Path:
     place = cache / f"released-{commit}"
     if place.exists():
         return place
+    if shutil.which("git") is None:
+        raise NotInClone(f"install git to extract the released commit {commit}")
     archive = subprocess.run(
         ["git", "-C", str(REPOSITORY), "archive", "--format=zip", commit, "dqlite_py"], capture_output=True, check=False
     )

@@ -14,6 +14,7 @@ from dqlite_py.cluster import certificates
 from dqlite_py.cluster.certificates import write_certificates
 from dqlite_py.cluster.signing import MACHINE_CERTIFICATE_LIFETIME
 from dqlite_py.errors import InvalidSetting, StartRefused
+from tests.kit.requirements import require_program
 
 SECRET = "a-secret-that-nobody-guesses-0123456789"
 OWN = ["10.0.0.1", "n1", "localhost"]
@@ -38,8 +39,16 @@ def test_the_installer_of_earlier_releases_gets_one_ca_on_all_machines(tmp_path:
     assert read(folder, "ca.key") == read(str(other), "ca.key")
     if int(cryptography.__version__.split(".")[0]) >= 45:  # earlier versions sign with a random nonce
         assert read(folder, "ca.crt") == read(str(other), "ca.crt")
+
+
+def test_openssl_accepts_the_certificates_of_another_machine_with_the_token(tmp_path: Path) -> None:
+    openssl, other = require_program("openssl", "openssl"), tmp_path / "other"
+    other.mkdir()
+    for directory in (tmp_path, other):
+        (directory / "token").write_text(SECRET)
+        write_certificates(str(directory), SECRET, OWN)
     pairs = [f"{other}/{name}.crt" for name in certificates.KEY_PAIR_NAMES]
-    verify = ["openssl", "verify", "-x509_strict", "-CAfile", f"{folder}/ca.crt", *pairs]
+    verify = [openssl, "verify", "-x509_strict", "-CAfile", f"{tmp_path}/ca.crt", *pairs]
     done = subprocess.run(verify, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done
 

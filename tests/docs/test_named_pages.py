@@ -9,6 +9,7 @@ import pytest
 
 from harness import REPOSITORY, released
 from tests.docs.pages import anchors
+from tests.kit.requirements import require_program
 
 SHIPPED = ("dqlite_py", "deploy", "install.sh", "onefile")
 PAGE_NAME = r"docs/[a-z0-9/-]+\.md(#[a-z0-9-]+)?"
@@ -42,7 +43,7 @@ def test_the_checkout_names_only_pages_that_exist_and_have_not_moved() -> None:
 @pytest.mark.parametrize("commit", released.COMMITS)
 def test_the_pages_that_a_release_names_still_exist(commit: str) -> None:
     """If you merge such a page into another, leave a file with the title "Moved" and a link."""
-    command = ["git", "grep", "-ohIE", PAGE_NAME, commit, "--", *SHIPPED, ":!*.md"]
+    command = [require_program("git", "git"), "grep", "-ohIE", PAGE_NAME, commit, "--", *SHIPPED, ":!*.md"]
     found = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     if found.returncode != 0:
         raise released.NotInClone(f"cannot search the released commit {commit}: {found.stderr}")

@@ -27,7 +27,7 @@ from harness.systemd.machine import SystemdMachine
 from tests.docs.pages import DOCS, code_blocks
 from tests.install.k3s_page import members, type_block
 from tests.install.roots import SYSTEMD_MACHINES, build_tools, roots, wheel_of_checkout
-from tests.kit.requirements import require_program, requires
+from tests.kit.requirements import Requirement, require_program, requires
 from tests.transfer.kine_writer import KineWriter, list_at_revision
 
 SCRIPT = REPOSITORY / "install.sh"
@@ -82,7 +82,18 @@ def test_shellcheck_finds_no_fault(script: str) -> None:
     assert (done.returncode, done.stdout) == (0, "")
 
 
+def why_no_single_file_build() -> str:
+    if sys.version_info.minor not in (11, 13):
+        return "use Python 3.11 or 3.13, the versions that Debian ships"
+    if not Path("/usr/share/keyrings/debian-archive-keyring.gpg").exists():
+        return "install the Debian package debian-archive-keyring"
+    return ""
+
+
 def test_the_single_file_build_announces_each_step(tmp_path: Path) -> None:
+    require_program("apt-get", "apt")
+    require_program("dpkg-deb", "dpkg")
+    requires(Requirement("single-file-build", why_no_single_file_build))
     done = subprocess.run(
         ["sh", "onefile/build.sh", sys.executable, "x86_64", str(tmp_path)],
         cwd=REPOSITORY,
