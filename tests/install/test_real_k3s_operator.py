@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 import time
@@ -19,6 +20,7 @@ from tests.docs.pages import DOCS, code_blocks
 from tests.install.k3s_objects import Ledger, writing
 from tests.install.k3s_releases import CURL, MOUNT_POINT, NEW, OLD, download_site
 from tests.install.k3s_servers import K3S_NODES, call, copy_k3s, wait_for_nodes
+from tests.install.recovery_pages import SNAPSHOT, follow
 from tests.install.repetitions import K3S, MEMBER, PROXY, repeat
 from tests.install.services import assert_cluster_recovered
 
@@ -58,6 +60,16 @@ def type_section(machine: SystemdMachine, heading: str) -> None:
     text = "".join(block.text for block in code_blocks(PAGE, heading))
     assert text
     machine.check_output(f"set -e; cd /var/tmp; cp {MOUNT_POINT}/download/{NEW}/k3s* k3s\n{text}")
+
+
+def go_back(machines: list[SystemdMachine]) -> None:
+    """Return to the old release of k3s and to the snapshot from before the upgrade, as the page's text says."""
+    for machine in machines:
+        machine.check_output("systemctl stop k3s")
+        machine.check_output(f"install -m 755 {MOUNT_POINT}/download/{OLD}/k3s* /usr/local/bin/k3s")
+    follow("rollback", machines, {Path(SNAPSHOT).name: "~/before-upgrade.zip"})
+    for machine in machines:
+        machine.check_output("systemctl start k3s")
 
 
 def configure_again(machine: SystemdMachine) -> None:
@@ -150,6 +162,9 @@ def test_k3s_is_upgraded_by_its_script_and_by_its_binary_during_writes(tmp_path:
         wait_for_nodes(machines)
         assert {*map(running_release, machines)} == {OLD}
         ledger.create(first, "secrets")
+        assert_cluster_recovered(machines)
+        type_section(first, "Before you upgrade")
+        ledger_at_snapshot = copy.deepcopy(ledger)
         members = [one.check_output(f"systemctl show -p InvocationID {MEMBER}") for one in machines]
         for machine, heading in zip(
             machines, ("With k3s's script", "By replacing the binary", "With k3s's script"), strict=True
@@ -164,6 +179,9 @@ def test_k3s_is_upgraded_by_its_script_and_by_its_binary_during_writes(tmp_path:
         first.check_output("dqlite-py service set --snapshot-dir /mnt/k3s")
         listed = first.check_output("ps -eww -o pid,args").splitlines()
         assert sum(bool(re.search("[ /]k3s .*(server|agent)", one)) and "init" not in one for one in listed) == 1
+        go_back(machines)
+        assert {*map(running_release, machines)} == {OLD}
+        ledger_at_snapshot.verify(machines)
 
 
 def test_a_lone_server_keeps_a_rotated_token_and_can_start_over(tmp_path: Path, may_build: bool) -> None:
