@@ -211,10 +211,11 @@ def test_a_fast_path_gives_the_results_of_the_general_path(servers: list[Switche
     programs = [program for program, names in PROGRAMS.items() if name in names]
     assert programs, "no program exercises this fast path"
     for program in programs:
-        fast_results = list(program(fast.server, Random(name)))
+        seed = f"{name} {program.__name__}"  # the programs share the servers, and each needs its own lease ID
+        fast_results = list(program(fast.server, Random(seed)))
         general.call(Switch.disable, name, True)
         try:
-            general_results = list(program(general.server, Random(name)))
+            general_results = list(program(general.server, Random(seed)))
             assert any(general.call(Switch.was_reached))
         finally:
             general.call(Switch.disable, None)
