@@ -46,8 +46,9 @@ def run_restore(capsys, *words, command="restore") -> Report:
 
 
 def run_printed(capsys, line: str) -> Report:
-    """Run a restore that another command has suggested."""
-    return run_restore(capsys, *shlex.split(line.removeprefix("dqlite-py snapshot restore")))
+    """Run a restore or a listing that another command has suggested."""
+    command, *words = shlex.split(line.removeprefix("dqlite-py snapshot"))
+    return run_restore(capsys, *words, command=command)
 
 
 class MemoryCluster:
