@@ -219,7 +219,7 @@ diff: $(DEV)
 
 compatibility: $(LIBRARIES)
 	$(BIN)/python -m tests.compatibility $(COMPATIBILITY)
-	$(BIN)/python -m pytest --long tests/compatibility/test_snapshot_commands.py
+	$(BIN)/python -m pytest --long --allowed-skips=/dev/null tests/compatibility/test_snapshot_commands.py
 
 jepsen: $(JEPSEN)
 	$(BIN)/python -m jepsen matrix --core --aged --seconds $(SECONDS_A_CELL) --report $(MATRIX)

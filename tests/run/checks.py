@@ -13,6 +13,8 @@ from typing import Final
 K3S_FILES: Final = "tests/install/test_real_k3s*.py"  # `make k3s` runs them
 MACHINE_FILES: Final = "tests/machines/test_*.py"  # `make machines` runs them
 OUTSIDE_FILES: Final = "tests/outside/test_*.py"  # `make outside` runs them
+COMPATIBILITY_FILE: Final = "tests/compatibility/test_snapshot_commands.py"  # `make compatibility` runs it
+FILES_OF_TARGETS: Final = (K3S_FILES, MACHINE_FILES, OUTSIDE_FILES, COMPATIBILITY_FILE)
 DIRECTORIES_BY_GROUP: Final = {
     "tests/replication": "raft journal vfs sqlite replica peers simulation",
     "tests/recovery": "accidents backup cluster operators transfer upgrade",
@@ -120,7 +122,7 @@ def _files_by_group(root: Path) -> dict[str, list[str]]:
         group = group_by_directory.get(file.split("/")[1], OTHER_GROUP)
         if file in readers and group not in MARKDOWN_GROUPS:
             group = MANUAL_GROUP
-        if not any(fnmatchcase(file, pattern) for pattern in (K3S_FILES, MACHINE_FILES, OUTSIDE_FILES)):
+        if not any(fnmatchcase(file, pattern) for pattern in FILES_OF_TARGETS):
             groups.setdefault(group, []).append(file)
     return groups
 
