@@ -246,6 +246,7 @@ class DeferredTransaction:
                     raise exceptions.interrupted_error() from None
                 if failure.reason == sql_pb2.MESSAGE_TOO_LARGE:
                     raise too_large_error(failure) from None
+                self._servers.raise_if_beyond_repair(failure)
                 reason = describe_failure(failure)
         raise exceptions.OperationalError(f"cannot read from a snapshot: {reason}. Run the query again")
 

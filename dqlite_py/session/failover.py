@@ -123,6 +123,11 @@ class FailoverClient:
         """In a forked child, drop the parent's transports, so that the next call reconnects."""
         self._transports = {}
 
+    def raise_if_beyond_repair(self, failure: CallFailed) -> None:
+        """Raise the error for damage that the only server reports. It then stops, so a retry would hide the cause."""
+        if failure.code == "DATA_LOSS" and len(set(self._addresses)) == 1:
+            raise _to_driver_error(failure, False, self._settings.database) from None
+
     async def call_unary(
         self, method: RpcMethod, request: Message, idempotency: Idempotency, refusal: FindRefusal = _no_refusal
     ) -> Any:

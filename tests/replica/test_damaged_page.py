@@ -133,7 +133,7 @@ def test_a_single_server_logs_damaged_checksums_and_continues(damaged: list[str]
         assert b"etcd.sqlite" in log_line
 
 
-@pytest.mark.parametrize("operation", ["read", "dump", "dump of the table", "snapshot"])
+@pytest.mark.parametrize("operation", ["read", "transaction", "dump", "dump of the table", "snapshot"])
 def test_a_request_that_needs_a_damaged_page_gets_the_reason(
     operation: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -150,6 +150,7 @@ def test_a_request_that_needs_a_damaged_page_gets_the_reason(
         assert capsys.readouterr().out == f"day\n1\n{made}"
         commands = {
             "read": ["sql", "shop", "-c", "SELECT * FROM item"],
+            "transaction": ["sql", "shop", "-c", "BEGIN; SELECT * FROM visit; SELECT * FROM item"],
             "dump": ["sql", "shop", "-c", ".dump"],
             "dump of the table": ["sql", "shop", "-c", ".dump item"],
             "snapshot": ["snapshot", "save", str(tmp_path / "saved.zip")],
