@@ -34,7 +34,7 @@ def as_own_user(*command: str) -> list[str]:
     return ["setpriv", user, *access, *command]
 
 
-def use_databases(server: ServerProcess, count: int) -> None:
+def use_databases(server: ServerProcess, count: int, client_count: int = 8) -> None:
     def use(number: int) -> None:
         url = f"dqlite://{server.address.client}/app{number}?create=true"
         with closing(dqlite_py.connect(url, autocommit=True)) as connection:
@@ -42,7 +42,7 @@ def use_databases(server: ServerProcess, count: int) -> None:
             connection.execute("REPLACE INTO t VALUES (?)", (number,))
             assert connection.execute("SELECT n, length(zeroblob(1000000)) FROM t").fetchall() == [(number, 1000000)]
 
-    with ThreadPoolExecutor(8) as clients:
+    with ThreadPoolExecutor(client_count) as clients:
         for number, _ in enumerate(clients.map(use, range(count))):
             server.client.put(b"progress", b"%d" % number)
 
@@ -60,6 +60,10 @@ def test_all_databases_work_within_a_limit_of_tasks(tmp_path: Path) -> None:
 
         use_databases(server, 1)
         assert run(as_own_user("prlimit", f"--pid={server.pid}", "--nproc=1:")).returncode == 0
-        use_databases(server, 40)  # they share the threads that exist
-        assert b"cannot start a thread" in server.log()
+
+        def has_lacked_a_thread() -> bool:
+            use_databases(server, 40, client_count=2 * MAX_IDLE_THREADS)  # they share the threads that exist
+            return b"cannot start a thread" in server.log()
+
+        eventually(has_lacked_a_thread, "a load that needs a further thread")
         assert server.running
