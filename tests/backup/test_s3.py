@@ -253,10 +253,12 @@ def test_a_download_continues_where_it_broke(proxy: FaultInjectingProxy, place: 
 
 
 def test_a_broken_download_is_not_continued_in_another_version(proxy: FaultInjectingProxy, place: str) -> None:
+    faults = iter(["truncated-response"])  # the lowest botocore cannot parse a truncated refusal
+
     def replace_after_first_response(request: str) -> str:
         if request.startswith("HEAD"):
             storage.store_bytes(f"{place}/a", [b"y" * 60_000])
-        return "" if request.startswith(("HEAD", "PUT")) else "truncated-response"
+        return next(faults, "") if request.startswith("GET") else ""
 
     storage.store_bytes(f"{place}/a", [b"x" * 200_000])
     proxy.choose_fault = replace_after_first_response
