@@ -31,6 +31,7 @@ RULES = {
     "The first line of `snapshot restore` without `--revision` or `--until`": lambda one: (
         one.has("same after the first line") and ": Source: revision " in one.old.action
     ),
+    "A restore of keys leaves other changes undone": lambda one: one.has("same without the changes left undone"),
 }
 # The rows that allow an action to cost more, by the fact that the action must have.
 COST_RULES = {

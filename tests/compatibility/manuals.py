@@ -22,6 +22,9 @@ from tests.docs.pages import RUNNER_BY_LANGUAGE, CodeBlock, PageRunner, code_blo
 MACHINES = 4
 PAGE_TESTS = "tests/docs/test_pages.py"
 COMMAND = re.compile(r"(?:^|[`( ])dqlite-py((?: [a-z][a-z-]*(?= )){1,2})([^`|;&)\n]*)", re.MULTILINE)
+LEFT_UNDONE = re.compile(
+    r"^This command does not undo .*\n(?:(?:differs|missing| ) .*\n)+|^Still \w+: .*\n?", re.MULTILINE
+)
 AWAIT_SERVERS = CodeBlock("the end of the page", "sh", (), "true\n")
 
 
@@ -87,5 +90,7 @@ def _observe(runner, block):
         runner.starting.clear()
         if "output" in block.words and matches_output("...\n" + block.text.partition("\n")[2], runner.printed):
             facts |= {"same after the first line"}
+        if "output" in block.words and matches_output(block.text, LEFT_UNDONE.sub("", runner.printed)):
+            facts |= {"same without the changes left undone"}
         return Observation(action, "failed", message=str(error)[-1500:], facts=facts)
     return Observation(action, facts=facts)
