@@ -34,6 +34,8 @@ NIGHTLY_ONLY: Final = (
     "tests/kv/test_kv_large_deletions_on_servers.py",
     "tests/proxy/test_busy_members.py",
     "tests/sql/test_large_database.py",
+    # Each of these waits five minutes or more for a link of 1 Mbit/s.
+    "tests/backup/test_weak_links.py",
     # Most of these boot several machines.
     "tests/install/",
     "tests/machines/",
@@ -43,6 +45,7 @@ NIGHTLY_ONLY: Final = (
 """Prefixes of the ids of the long tests that the release check leaves to ``make nightly``."""
 
 REQUIRED_FOR_RELEASE: Final = (
+    "tests/backup/test_weak_links.py::test_commands_save_and_verify_a_snapshot[1]",
     "tests/install/test_builds.py::test_every_feature_works",
     "tests/install/test_containerfile.py::test_three_unprivileged_containers_",
     "tests/install/test_package.py",
