@@ -23,13 +23,22 @@ _RELEASED_IMPORT = re.compile(r"(?<=from )dqlite_py(?=\.(raft|journal|peers|repl
 _SHARED_MODULES = ("raft.messages", "raft.errors", "raft.confchange", "replica.contract")
 # The checkout's services use these attributes, which the released replica lacks. The values keep its behaviour.
 _NEWER_REPLICA_ATTRIBUTES = {"has_discarded_databases": False}
+# The released replica passes page images from SQLite's layer to the services. The checkout's have no use for them.
+_WITHOUT_PAGE_IMAGES = {
+    "replica.apply.applier": {", batch.pages)": ")", ", pages.get(entry.index, ()))": ")"},
+    "replica.storage.hosted_database": {" PageImages, Sql": " Sql", "= outcome.pages": "= ()"},
+}
 
 
 class _RenamingLoader(SourceFileLoader):
     """Loads a released module so that it imports the other released modules."""
 
     def get_code(self, fullname: str) -> CodeType:
-        return compile(_RELEASED_IMPORT.sub(_PACKAGE, Path(self.path).read_text()), self.path, "exec")
+        source = _RELEASED_IMPORT.sub(_PACKAGE, Path(self.path).read_text())
+        for old, new in _WITHOUT_PAGE_IMAGES.get(fullname.removeprefix(f"{_PACKAGE}."), {}).items():
+            assert source.count(old) == 1, f"{self.path} does not contain {old!r} exactly once"
+            source = source.replace(old, new)
+        return compile(source, self.path, "exec")
 
     @classmethod
     def find_spec(cls, name: str, path: Any, _target: object = None) -> ModuleSpec | None:
