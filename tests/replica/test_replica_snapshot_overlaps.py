@@ -164,3 +164,29 @@ def test_no_snapshot_is_made_for_a_member_that_was_removed_during_the_offer(tmp_
         assert (leader.stage, leader.stopped_by) == (None, None)
 
     run_scenario(tmp_path, scene, size=1)
+
+
+def test_a_database_is_created_while_a_member_that_restarts_after_a_snapshot_opens_the_others(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        behind = others_than(cluster, leader)[0]
+        await behind.crash()
+        await put_many(leader, "while away", 300)
+        await leader.replica.checkpoint()
+        await behind.start()
+        await cluster.wait_for(lambda: behind.snapshots_received, "a snapshot, which leaves no entry to replay")
+        await behind.crash()
+        await create_database(cluster)
+        await behind.start()
+        undo = slow_down(behind, "-writer", 2.0)
+        await cluster.wait_for(lambda: behind.has_replayed, "the opening of the databases")
+        undo()
+        hosted = await cluster.wait_for(lambda: behind.database("app"), "the new database")
+        await cluster.wait_for(lambda: hosted.is_open, "its opening")
+        await hosted.open_connections()
+        await cluster.wait_for(lambda: behind.primary, "the primary database")
+        await write(leader, "app", "INSERT INTO t(b) VALUES (1)")
+        assert behind.stopped_by is None
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene)

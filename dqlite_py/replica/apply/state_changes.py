@@ -134,14 +134,18 @@ class CatalogChangeApplier:
     async def finish_replay_if_done(self) -> None:
         """Open the databases for SQL once all entries committed at start-up are applied.
 
-        See invariant "replay before SQL".
+        See invariant "replay before SQL". The caller must not hold the apply lock.
         """
         if self.has_replayed or self._env.applied.index < self._replay_target:
             return
-        self.has_replayed = True
-        for hosted in self._databases.hosted:
-            await self.open_database(hosted)
-        self._open_for_sql.set()
+        # Entries, repairs and snapshots open the databases that they add, so they must wait for this loop.
+        async with self._env.applied.lock:
+            if self.has_replayed:  # pragma: no cover - a snapshot was installed first
+                return
+            self.has_replayed = True
+            for hosted in self._databases.hosted:
+                await self.open_database(hosted)
+            self._open_for_sql.set()
 
     async def open_database(self, hosted: HostedDatabase, start_index: int = 0) -> None:
         """Open a database for SQL after the log has been replayed into it, and create its write pipeline."""
