@@ -136,6 +136,8 @@ def test_damaged_encrypted_changes_fail_status_until_they_are_repaired(
 
         eventually(newest, "the write to be archived", 60)
         content = storage.read_bytes(path := os.path.join(place, newest()))
+        unfinished = f"{newest()}*{storage.UNFINISHED_SUFFIX}"
+        eventually(lambda: not any(tmp_path.rglob(unfinished)), "the server to unlock the file", 60)
         storage.store_bytes(path, [content[:-1], bytes([content[-1] ^ 1])])
         eventually(lambda: path in status(capsys, server)[2], "the finding", 120, poll_s=0.5)
         code, row, _ = status(capsys, server)
