@@ -141,7 +141,7 @@ class CatalogChangeApplier:
         # Entries, repairs and snapshots open the databases that they add, so they must wait for this loop.
         async with self._env.applied.lock:
             if self.has_replayed:  # pragma: no cover - a snapshot was installed first
-                return
+                return  # type: ignore[unreachable]  # the value can change during the wait
             self.has_replayed = True
             for hosted in self._databases.hosted:
                 await self.open_database(hosted)
