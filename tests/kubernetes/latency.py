@@ -89,7 +89,9 @@ def measure_round(plane: ControlPlane, objects: int, clients: int) -> list[Laten
         plane.calls = DatastoreCallStats()
         with plane.measuring_calls():
             step(plane.apis[0], objects, clients)
-        latencies.append(plane.calls.latencies()[operation])
+        measured = plane.calls.latencies()
+        # Kubernetes 1.37 streams its lists, and counts them as another operation.
+        latencies.append(measured.get(f"{operation}Stream") or measured[operation])
     return latencies
 
 
