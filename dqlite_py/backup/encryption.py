@@ -6,7 +6,6 @@ raises SnapshotRefused. No message contains a private key.
 
 from __future__ import annotations
 
-import codecs
 import io
 import re
 from collections.abc import Callable, Iterable, Sequence
@@ -15,6 +14,7 @@ from typing import Any, Final
 
 from dqlite_py.backup import storage
 from dqlite_py.backup.storage import SnapshotRefused, WriteFunction
+from dqlite_py.text_files import decode_bytes
 
 ENCRYPTED_SUFFIX: Final = ".age"
 PLAINTEXT: Final = "none"  # the list of recipients with which an operator asks for no encryption
@@ -153,18 +153,16 @@ def _identities_in(path: str) -> list[Any]:
 
 
 def _read_key_file(path: str, kind: str) -> str:
-    """Return the text of a key file in UTF-8 or UTF-16, with or without a byte order mark."""
+    """Return the text of a key file. Its comments may be in any encoding."""
     with storage.translate_os_errors(f"cannot read the {kind} file {path}"), open(path, "rb") as file:
         data = file.read(_MAX_KEY_FILE_BYTES + 1)
     if len(data) > _MAX_KEY_FILE_BYTES:
         raise SnapshotRefused(reason=f"{path} is too large to be a key file: check the path")
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-    else:
-        encoding = {0: "utf-16-be", 1: "utf-16-le"}.get(data.find(0), "utf-8")
-    text = data.decode(encoding, errors="replace").replace("\ufeff", "")
+    text = decode_bytes(data, "replace").replace("\ufeff", "")  # joined files have several marks
     if is_encrypted(text.lstrip()[:MAGIC_BYTES].encode()):
         raise SnapshotRefused(reason=f"the {kind} file {path} is itself encrypted: decrypt it with `age -d` first")
+    if "\0" in text:
+        raise SnapshotRefused(reason=f"the {kind} file {path} contains zero bytes: save it as UTF-8")
     return text
 
 

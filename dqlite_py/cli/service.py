@@ -23,7 +23,6 @@ from dqlite_py.cli.installer.arguments import (
     parse_install,
     parse_set,
 )
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.installed import installed_settings, is_installed
 from dqlite_py.cli.installer.k3s_token import join_token
 from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Layout, Program, known_services, require_root
@@ -34,6 +33,7 @@ from dqlite_py.cli.suggestions import SuggestingCommand, SuggestingGroup
 from dqlite_py.config import parsing
 from dqlite_py.errors import DqliteError, InvalidSetting
 from dqlite_py.system.escaping import printable
+from dqlite_py.text_files import read_text
 
 # install.sh is at the root of a checkout, or inside the installed package.
 _PACKAGE = Path(dqlite_py.__file__).parent

@@ -18,6 +18,7 @@ from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags
 from dqlite_py.cli.unit_syntax import SPECIFIER, expand_variables, split_words, unquoted, written_command
 from dqlite_py.config.inheritance import s3_variables
 from dqlite_py.errors import StartRefused
+from dqlite_py.text_files import read_text
 
 _PROPERTIES: Final = "Environment,EnvironmentFiles,FragmentPath,Group,SupplementaryGroups,User,WorkingDirectory"
 _RUNNING: Final = ("active", "activating", "reloading")  # without a quorum it stays "activating"
@@ -93,7 +94,7 @@ def read_command(name: str, defaults: Mapping[str, str] | None = None) -> tuple[
     environment |= dict(unquoted(word, also_escaped="$`").partition("=")[::2] for word in assignments)
     for pattern in (value.rpartition(" (ignore_errors=")[0] for key, value in pairs if key == "EnvironmentFiles"):
         for path in sorted(filter(os.path.isfile, glob(pattern))):
-            environment |= parse_environment(Path(path).read_text(errors="surrogateescape"))
+            environment |= parse_environment(read_text(Path(path)))
     prefix, written = written_command(systemctl("cat", name).replace("\r\n", "\n"))
     if not (words := _loaded_command(name, written)):
         raise StartRefused(reason=f"{name} is masked or has no ExecStart=")

@@ -14,9 +14,9 @@ from dqlite_py.cli.rpc import call_first_available, call_once
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.pb import webhook_pb2 as pb
 from dqlite_py.system.tls import pem
+from dqlite_py.text_files import NotText, decode_text
 
-MAX_FILE_CHARACTERS = 64 << 10  # the server refuses less
-TEXT_FILE = click.File(encoding="ascii", errors="replace")
+MAX_FILE_BYTES = 64 << 10  # the server refuses less
 
 
 @click.group("webhook", cls=SuggestingGroup)
@@ -32,7 +32,7 @@ def command() -> None:
 @click.argument("url")
 @click.option(
     "--secret-file",
-    type=TEXT_FILE,
+    type=click.File("rb"),
     metavar="FILE",
     help="Read the signing secret from this file. [default: the current secret, or a random one]",
 )
@@ -46,7 +46,7 @@ def command() -> None:
 def set_command(
     database: str,
     url: str,
-    secret_file: IO[str] | None,
+    secret_file: IO[bytes] | None,
     receiver_ca: IO[bytes] | None,
     endpoints: str,
     tls: ClientTlsOptions,
@@ -115,17 +115,22 @@ def _read_ca(file: IO[bytes] | None) -> str:
     """Return a CA file as plain PEM, which is the only form that servers accept."""
     if file is None:
         return ""
-    if not (content := file.read(pem.MAX_FILE_BYTES)).strip():
-        raise click.UsageError(f"{file.name} is empty")
+    content = file.read(pem.MAX_FILE_BYTES)
     with suppress(ValueError):  # the server decides about a damaged file
         if certificates := [block for block in pem.parse_blocks(content) if block.kind == pem.CERTIFICATE]:
             content = pem.join_blocks(certificates)
-    return content[:MAX_FILE_CHARACTERS].decode("ascii", "replace").strip()
+    return _text(file, content[:MAX_FILE_BYTES])
 
 
-def _read(file: IO[str] | None) -> str:
-    if file is None:
-        return ""
-    if not (text := file.read(MAX_FILE_CHARACTERS).strip()):
+def _read(file: IO[bytes] | None) -> str:
+    return "" if file is None else _text(file, file.read(MAX_FILE_BYTES))
+
+
+def _text(file: IO[bytes], content: bytes) -> str:
+    try:
+        text = decode_text(content).strip()
+    except NotText as error:
+        raise click.UsageError(f"{file.name}, line {error.line}: {error}") from None
+    if not text:
         raise click.UsageError(f"{file.name} is empty")
     return text

@@ -5,7 +5,6 @@ This module holds the defaults and checks that depend on several settings.
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 import socket
@@ -33,6 +32,7 @@ from dqlite_py.config.settings import (
 )
 from dqlite_py.config.sources import SettingsFile, SettingSources
 from dqlite_py.errors import InvalidSetting
+from dqlite_py.text_files import NotText, decode_text
 
 DEFAULT_PEER_URLS: Final = MemberConfig().listen_peer_urls
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
@@ -411,11 +411,12 @@ def _read_secret(setting: str, kind: str, path: str) -> str:
     """Return the only line of a file, without surrounding spaces. ``kind`` names the secret in errors."""
     try:
         with open(path, "rb") as file:
-            text = _decoded(file.read(MAX_SECRET_FILE_BYTES))
+            text = decode_text(file.read(MAX_SECRET_FILE_BYTES))
     except OSError as error:
         raise InvalidSetting(setting=setting, reason=f"cannot read {path}: {error.strerror}") from None
-    if text is None:
-        raise InvalidSetting(setting=setting, reason=f"{path} is not a {kind} file: save it as plain text, in UTF-8")
+    except NotText:
+        reason = f"{path} is not a {kind} file: save it as plain text, in UTF-8"
+        raise InvalidSetting(setting=setting, reason=reason) from None
     content = [line for line in map(str.strip, text.splitlines()) if line]
     if len(content) == 2 and TOKEN_CHECKSUM_LINE.fullmatch(content[1]):  # a member's own token file
         del content[1]
@@ -425,16 +426,6 @@ def _read_secret(setting: str, kind: str, path: str) -> str:
         reason = f"{path} has {len(content)} lines, but must contain only the {kind}"
         raise InvalidSetting(setting=setting, reason=reason)
     return content[0]
-
-
-def _decoded(data: bytes) -> str | None:
-    """Decode a file as UTF-8, or as UTF-16 if it has a byte order mark. Return None unless it is text."""
-    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    try:
-        text = data.decode("utf-16" if is_wide else "utf-8-sig")
-    except UnicodeDecodeError:
-        return None
-    return None if "\0" in text else text
 
 
 def _require_tls_for(config: ServerConfig) -> None:

@@ -6,7 +6,6 @@ each key's line for error messages.
 
 from __future__ import annotations
 
-import codecs
 import re
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -25,6 +24,7 @@ from dqlite_py.config.misspellings import (
 )
 from dqlite_py.config.settings import IneffectiveSettingNotice
 from dqlite_py.config.sources import SettingsFile, flag_names
+from dqlite_py.text_files import NotText, decode_text
 
 _SIDE = ("cert-file", "key-file", "client-cert-auth", "trusted-ca-file", "auto-tls")
 _DIALLING = ("client-cert-file", "client-key-file")
@@ -77,11 +77,13 @@ def read_config_file(path: str) -> dict[str, Any]:
     try:
         with open(path, "rb") as file:
             text = decode_text(file.read())
+        # Text from web pages has non-breaking spaces, and old editors end lines with CR.
+        text = text.replace("\u00a0", " ").replace("\r\n", "\n").replace("\r", "\n")
         is_toml = path.lower().endswith(".toml")
         entries = toml_entries(text) if is_toml else yaml_entries(text)
     except OSError as error:
         raise settings.error_at(error.strerror or str(error)) from None
-    except MalformedSettingsFile as error:
+    except (MalformedSettingsFile, NotText) as error:
         raise settings.error_at(str(error), error.line) from None
     except RecursionError:
         raise settings.error_at("the file is nested too deeply") from None
@@ -184,15 +186,14 @@ def _unused_keys(entry: SettingsEntry, parents: str = "") -> Iterator[tuple[str,
     yield parents + entry.key, entry
 
 
-# --- decoding and parsing -------------------------------------------------------------------------
-_BYTE_ORDER_MARKS = ((codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"))
+# --- parsing --------------------------------------------------------------------------------------
 _CURLY_QUOTES = ("\u201c", "\u201d", "\u201e", "\u2018", "\u2019", "\u201a")
 
 YAML_MERGE_TAG = "tag:yaml.org,2002:merge"
 
 
 class MalformedSettingsFile(ValueError):
-    """The file has invalid syntax or encoding. ``line`` is the location, or 0 if unknown."""
+    """The file has invalid syntax. ``line`` is the location, or 0 if unknown."""
 
     def __init__(self, reason: str, line: int = 0) -> None:
         super().__init__(" ".join(reason.split()))
@@ -209,25 +210,6 @@ class SettingsEntry(NamedTuple):
     value: Any
     line: int
     is_anchor: bool = False  # a YAML alias elsewhere in the file refers to this value
-
-
-def decode_text(data: bytes) -> str:
-    """Decode a settings file in UTF-8 or UTF-16. Raises MalformedSettingsFile."""
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
-    if encoding == "utf-8" and data[1:2] == b"\0" != data[:1]:
-        encoding = "utf-16-le"  # without a byte order mark
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise MalformedSettingsFile("invalid encoding; save the file as UTF-8", line) from None
-    if "\0" in text:  # typical of a file that was damaged by a power loss
-        raise MalformedSettingsFile(
-            "the file contains zero bytes, so it is damaged or is not a text file",
-            text.count("\n", 0, text.index("\0")) + 1,
-        )
-    # Text from web pages has non-breaking spaces, and old editors end lines with CR.
-    return text.replace("\u00a0", " ").replace("\r\n", "\n").replace("\r", "\n")
 
 
 def toml_entries(text: str) -> list[SettingsEntry] | None:

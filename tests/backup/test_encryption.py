@@ -98,7 +98,7 @@ def test_each_of_several_recipients_decrypts_including_an_ssh_key(tmp_path: Path
         encryption.load_identities([f"{tmp_path}/ssh"])
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
 def test_key_files_read_the_same_from_any_editor(tmp_path: Path, encoding: str) -> None:
     file, data = tmp_path / "age1-keys.txt", encryption.encrypt_bytes(b"secret", RECIPIENTS)
     for layout in ("{}", "{}\n", "# für später\r\n\r\n  {}  \r\n", "#\r{}\r", "\t{} # laptop"):
@@ -107,6 +107,12 @@ def test_key_files_read_the_same_from_any_editor(tmp_path: Path, encoding: str) 
         file.write_bytes(layout.format(PRIVATE).encode(encoding))
         identities = encryption.load_identities([str(file)])
         assert encryption.decrypt_bytes(data, identities, "the file") == b"secret"
+
+
+def test_a_key_file_in_utf_16_without_a_byte_order_mark_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "key").write_bytes(PRIVATE.encode("utf-16-le"))
+    with pytest.raises(SnapshotRefused, match="UTF-8"):
+        encryption.load_identities([str(tmp_path / "key")])
 
 
 def test_a_wrong_key_is_refused_without_being_shown(tmp_path: Path) -> None:

@@ -42,7 +42,6 @@ SAME = {
     "UTF-8 with its mark": b"\xef\xbb\xbf" + PLAIN.encode(),
     "UTF-16 of Windows": PLAIN.encode("utf-16"),
     "UTF-16 the other way": b"\xfe\xff" + PLAIN.encode("utf-16-be"),
-    "UTF-16 without its mark": PLAIN.encode("utf-16-le"),
     "lines of Windows": PLAIN.replace("\n", "\r\n"),
     "tabs behind the colons": PLAIN.replace(": ", ":\t"),
     "tabs and blanks at the ends": PLAIN.replace("\n", " \t\n"),
@@ -138,6 +137,7 @@ def test_a_file_that_is_not_text_is_refused(tmp_path: Path) -> None:
     assert "line 2" in message
     assert "UTF-8" in message
     assert "zero bytes" in refusal(path, bytes(4096))
+    assert "UTF-8" in refusal(path, PLAIN.encode("utf-16-le"))
     assert "line 2: the file contains zero bytes" in refusal(path, b"name: a\n" + bytes(64))
 
 

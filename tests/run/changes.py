@@ -80,6 +80,7 @@ TESTS_BY_PACKAGE: Final[Mapping[str, str]] = {
     "system/disk.py": "system simulation/test_races.py",
     "system/handoff.py": "system proxy",
     "system/tls": "system cluster/test_ca_rotation.py cluster/test_enrollment.py",
+    "text_files.py": "test_text_files.py config system",
     "transfer": "transfer",
     "user_sql": "user_sql sqlite sql api/hrana/test_hrana_programs.py client/programs/test_programs_on_a_cluster.py",
     "version.py": "test_public_package.py api/test_product_version.py",

@@ -49,7 +49,7 @@ SAVED: dict[str, Saved] = {
     "Windows' line ends": lambda text: text.replace(b"\n", b"\r\n"),
     "old Macs' line ends": lambda text: text.replace(b"\n", b"\r"),
     "UTF-16": lambda text: text.decode().encode("utf-16"),
-    "UTF-16 without mark": lambda text: text.decode().encode("utf-16-be"),
+    "big-endian UTF-16": lambda text: f"\ufeff{text.decode()}".encode("utf-16-be"),
     "Latin-1 before and after": lambda text: NOTES.encode("latin-1") + text + NOTES.encode("latin-1"),
     "UTF-8 before": lambda text: NOTES.encode() + text,
     "indented": lambda text: b"  " + text.replace(b"\n", b"\n  "),
@@ -135,6 +135,7 @@ def archive(pair: KeyPair) -> bytes:
     [
         (lambda pair: pair.certificate.write_bytes(b""), "server.crt.*empty"),
         (lambda pair: pair.certificate.write_bytes(b"\xff\xfe\r\0\n\0"), "server.crt.*empty"),
+        (lambda pair: pair.certificate.write_text(pair.certificate.read_text(), "utf-16-be"), "server.crt.*UTF-8"),
         (lambda pair: pair.certificate.write_bytes(pair.key.read_bytes()), "server.crt.*private key"),
         (lambda pair: pair.key.write_bytes(pair.certificate.read_bytes()), "server.key.*no private key"),
         (lambda pair: pair.key.write_bytes(pair.key.read_bytes()[:99]), "server.key.*truncated"),

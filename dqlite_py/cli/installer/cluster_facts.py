@@ -14,7 +14,6 @@ from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.credentials import split_token
 from dqlite_py.cli.installer.facts import Cluster, Contact, Facts
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.installed import member_urls
 from dqlite_py.cli.installer.k3s.state import own_client, token_client
 from dqlite_py.cli.installer.membership import accepts_connections, own_cluster_id, own_member_id, recorded_dismissal
@@ -28,6 +27,7 @@ from dqlite_py.config.inheritance import K3S_VERSION_FILE, Offer, find_k3s_relea
 from dqlite_py.errors import DqliteError
 from dqlite_py.system.mount_table import mount_points
 from dqlite_py.system.tls.contexts import TlsFiles
+from dqlite_py.text_files import read_text
 
 _ELECTION_WAIT_S: Final = 10.0
 _RETRY_INTERVAL_S: Final = 1.0

@@ -14,7 +14,6 @@ from pathlib import Path
 from stat import S_IMODE
 from typing import Final
 
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.layout import Layout, Program, has_systemd
 from dqlite_py.cli.installer.paths import succeeds_as
 from dqlite_py.cli.installer.settings import Settings
@@ -24,6 +23,7 @@ from dqlite_py.cluster.ca_names import CA_KEY_FILES, CERTIFICATES_PENDING_FILE
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import StartRefused
+from dqlite_py.text_files import read_text
 
 # Separates the cluster's token from that of k3s, where one cannot be derived from the other.
 K3S_TOKEN_SEPARATOR: Final = "::k3s:"  # noqa: S105

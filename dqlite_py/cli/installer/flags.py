@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
 import json
-import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -15,6 +13,7 @@ from typing import Final
 from dqlite_py.cli.go_flags import WrongFlag, as_options
 from dqlite_py.config.parsing import parse_bool
 from dqlite_py.errors import InvalidSetting, StartRefused
+from dqlite_py.text_files import read_text
 
 # Patterns for the names of flags.
 ROLE_FLAGS: Final = "cluster-init|server|initial-cluster"  # a service needs one of them
@@ -101,20 +100,6 @@ class Flags:
     def as_text(self) -> str:
         """Return the content of the file of saved flags, which every release reads."""
         return "".join(f"{word}\n" for word in self)
-
-
-def read_text(path: Path) -> str:
-    """Return the text of a file that an operator may have saved as UTF-16, or with a BOM or CRLF.
-
-    Returns "" if the file does not exist.
-    """
-    try:
-        data = path.read_bytes()
-    except FileNotFoundError:
-        return ""
-    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = data.decode("utf-16", "replace") if is_wide else os.fsdecode(data.removeprefix(codecs.BOM_UTF8))
-    return text.replace("\r\n", "\n")
 
 
 def read_flags(path: Path) -> Flags:

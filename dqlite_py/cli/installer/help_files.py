@@ -8,9 +8,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.layout import PACKAGE_PREFIX, Layout, Program
 from dqlite_py.cli.installer.steps import Step, capture, delete, optional, write_file
+from dqlite_py.text_files import read_text
 from dqlite_py.version import PRODUCT_VERSION
 
 _COMPLETIONS: Final = {

@@ -13,7 +13,7 @@ from dqlite_py.cli.installer import credentials, installed, k3s_script, k3s_setu
 from dqlite_py.cli.installer.arguments import Request
 from dqlite_py.cli.installer.dependencies import EXTRAS, find_modules
 from dqlite_py.cli.installer.facts import Command, Facts, Host, K3sFacts, Service
-from dqlite_py.cli.installer.flags import SOURCE_FLAGS, Flags, read_text
+from dqlite_py.cli.installer.flags import SOURCE_FLAGS, Flags
 from dqlite_py.cli.installer.help_files import installed_shells
 from dqlite_py.cli.installer.k3s import migration as k3s_migration
 from dqlite_py.cli.installer.k3s.configuration import K3S_UNIT, Datastore, read_k3s, unit_drop_in
@@ -39,6 +39,7 @@ from dqlite_py.config.data_directory import default_snapshot_directory, has_memb
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.system.interfaces import read_network
+from dqlite_py.text_files import read_text
 
 _T = TypeVar("_T")
 

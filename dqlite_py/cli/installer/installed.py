@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from dqlite_py.cli.installer.flags import RESTORE_FLAGS, Flags, name_of, read_flags, read_text
+from dqlite_py.cli.installer.flags import RESTORE_FLAGS, Flags, name_of, read_flags
 from dqlite_py.cli.installer.layout import Layout, Program, has_systemd, read_record
 from dqlite_py.cli.installer.membership import Identity, other_peer_urls, read_identity
 from dqlite_py.cli.installer.settings import PREFIXES, Settings, read_variables, resolve
@@ -25,6 +25,7 @@ from dqlite_py.config import Endpoint, ServerConfig, load
 from dqlite_py.config.data_directory import followed_address, has_member_data, last_peer_urls
 from dqlite_py.config.sources import find_config_file
 from dqlite_py.errors import StartRefused
+from dqlite_py.text_files import read_text
 
 ONE_TIME_FLAGS: Final = f"{RESTORE_FLAGS}|force-new-cluster"  # a unit may still have them from an earlier start
 PROXY_CACHE_FILE: Final = "proxy.json"  # in the service's working directory

@@ -16,7 +16,6 @@ from dqlite_py.cli.installer import k3s_record, k3s_script, unit_steps
 from dqlite_py.cli.installer.choices import Activation, choose_activation
 from dqlite_py.cli.installer.credentials import has_variables, store_variables
 from dqlite_py.cli.installer.facts import Facts
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import health as k3s_health
 from dqlite_py.cli.installer.k3s import migration as k3s_migration
 from dqlite_py.cli.installer.k3s.configuration import (
@@ -56,6 +55,7 @@ from dqlite_py.cli.installer.virtual_ip import remove_virtual_ip, update_virtual
 from dqlite_py.config.inheritance import K3S_VERSION_FILE
 from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.kubernetes.keys import bootstrap_key
+from dqlite_py.text_files import read_text
 
 if TYPE_CHECKING:
     from dqlite_py.cli.installer.k3s.state import DatastoreClient

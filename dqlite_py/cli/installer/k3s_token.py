@@ -10,13 +10,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from dqlite_py.cli.installer.credentials import K3S_TOKEN_SEPARATOR, stored_token
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s.configuration import derived_secret, read_k3s, secret_of, unit_drop_in
 from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import Step, warn, write_file
 from dqlite_py.errors import DqliteError
 from dqlite_py.kubernetes.keys import bootstrap_key
+from dqlite_py.text_files import read_text
 
 
 def secrets_file(layout: Layout) -> Path:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from dqlite_py.cli.installer.data_removal import data_removal_steps, describe_remains, find_backups
 from dqlite_py.cli.installer.departure import Departure, Member, Membership, decide
-from dqlite_py.cli.installer.flags import Flags, read_text
+from dqlite_py.cli.installer.flags import Flags
 from dqlite_py.cli.installer.installed import (
     installed_settings,
     is_installed,
@@ -27,6 +27,7 @@ from dqlite_py.cli.installer.steps import Step, carry_out, execute, remove, say,
 from dqlite_py.cli.service_unit import find_unit_file
 from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.system.escaping import printable
+from dqlite_py.text_files import read_text
 
 if TYPE_CHECKING:
     from dqlite_py.cli.installer.own_cluster import OwnCluster

@@ -7,13 +7,14 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from dqlite_py.cli.installer.flags import Flags, read_flags, read_text
+from dqlite_py.cli.installer.flags import Flags, read_flags
 from dqlite_py.cli.installer.installed import ONE_TIME_FLAGS, config_file_of
 from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.installer.steps import Step, carry_out, run, warn, write
 from dqlite_py.cli.installer.units import with_flags
 from dqlite_py.cli.service_unit import SystemdUnit, systemctl
 from dqlite_py.cli.unit_syntax import find_commands
+from dqlite_py.text_files import read_text
 
 _AUTOMATIC: Final = "auto-restore|auto-rejoin"  # the server refuses these beside --server
 _ROLE: Final = f"cluster-init|server|{_AUTOMATIC}|{ONE_TIME_FLAGS}"

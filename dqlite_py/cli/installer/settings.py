@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags
-from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, Flags, read_text
+from dqlite_py.cli.installer.flags import CERTIFICATE_FLAGS, Flags
 from dqlite_py.cli.installer.layout import DEFAULT_CLIENT_PORT, Layout, known_services
 from dqlite_py.cli.installer.server_values import ServerValues, interpret
 from dqlite_py.cli.service_unit import parse_environment
@@ -23,6 +23,7 @@ from dqlite_py.config.data_directory import default_data_directory, default_snap
 from dqlite_py.config.inheritance import BACKUP_FLAGS
 from dqlite_py.config.sources import find_config_file
 from dqlite_py.errors import StartRefused
+from dqlite_py.text_files import read_text
 
 INSTANCE_PORT_STEP: Final = 100
 PREFIXES: Final = (ENV_PREFIX, ETCD_ENV_PREFIX)

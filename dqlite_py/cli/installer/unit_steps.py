@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.report import current_report
 from dqlite_py.cli.installer.start_record import reason_to_restart
 from dqlite_py.cli.installer.steps import Step, execute, run, write, write_file
 from dqlite_py.cli.service_unit import is_service_running, systemctl
+from dqlite_py.text_files import read_text
 
 
 def unit_property(unit: str, name: str) -> str:

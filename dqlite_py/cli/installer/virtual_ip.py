@@ -13,7 +13,6 @@ from typing import Final
 
 from dqlite_py.cli.installer import unit_steps
 from dqlite_py.cli.installer.credentials import system_tool
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s.configuration import K3S_UNIT, K3s
 from dqlite_py.cli.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY, link_of
 from dqlite_py.cli.installer.layout import Layout, Program
@@ -25,6 +24,7 @@ from dqlite_py.cli.service_unit import is_service_running
 from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.interfaces import Network
+from dqlite_py.text_files import read_text
 
 VIRTUAL_IP_UNIT: Final = "dqlite-py.virtual-ip.service"
 _START_TIMEOUT_S: Final = 20.0

@@ -21,7 +21,6 @@ from dqlite_py.backup.restore import RestoreSource
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.endpoints import ClientTlsOptions, parse_endpoints
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s.configuration import read_k3s, secret_of
 from dqlite_py.cli.key_restore.backups import Backups
 from dqlite_py.cli.key_restore.change_log import ChangeLog
@@ -40,6 +39,7 @@ from dqlite_py.kubernetes.restore.keyspace import Keyspace
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.findings import ClusterView, member_name
+from dqlite_py.text_files import read_text
 
 _DATE: Final = re.compile(r"1[6-9]\d{8}(\d{3})?|20\d\d[01]\d[0-3]\d(\d\d){0,3}")  # or a Unix time
 

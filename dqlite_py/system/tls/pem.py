@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from dqlite_py.system.memory_file import memory_file
 from dqlite_py.system.tls import der
+from dqlite_py.text_files import decode_bytes
 
 MAX_FILE_BYTES = 64 << 20  # revocation lists of public CAs reach about 10 MB
 
@@ -72,11 +73,11 @@ def read_file(path: str) -> bytes:
 
 def parse_blocks(content: bytes) -> list[PemBlock]:
     """Return all blocks of a PEM or DER file in order; raise ValueError if one is damaged."""
-    # Removing NUL bytes turns the blocks of a UTF-16 file into ASCII. Text copied out of JSON has
-    # escaped newlines, and a backslash cannot occur in base64.
-    text = content.replace(b"\0", b"").replace(b"\\n", b"\n")
-    if _BEGIN not in text:
-        return [PemBlock(_label(content), content)] if content[:1] == b"\x30" else []
+    if content[:1] == b"\x30" and _BEGIN not in content:
+        return [PemBlock(_label(content), content)]
+    # The text between the blocks may be in any encoding. Text copied out of JSON has escaped
+    # newlines, and a backslash cannot occur in base64.
+    text = decode_bytes(content, "replace").encode().replace(b"\\n", b"\n")
     parsed: list[PemBlock] = []
     for match in _BLOCK.finditer(text):
         label, body = match[1].decode("ascii"), match[2]
@@ -149,7 +150,7 @@ def _describe_content(content: bytes, blocks: list[PemBlock]) -> str:
         return "the file is empty"
     if content.lstrip().startswith(_BEGIN_TWICE):
         return "the file is base64-encoded PEM; decode it with `base64 -d`"
-    return "the file is neither PEM nor DER"
+    return "the file is neither PEM nor DER; PEM must be saved as UTF-8"
 
 
 def read_certificates(path: str) -> list[PemBlock]:

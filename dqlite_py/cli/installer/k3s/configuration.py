@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s.command import UNKNOWN, server_command
 from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.service_unit import find_unit_file, read_command
 from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import StartRefused
+from dqlite_py.text_files import read_text
 
 K3S_UNIT: Final = "k3s.service"
 TOKEN_VARIABLE: Final = "K3S_TOKEN"  # noqa: S105

@@ -13,12 +13,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from dqlite_py.cli.installer.flags import Flags, is_bucket, name_of, read_text
+from dqlite_py.cli.installer.flags import Flags, is_bucket, name_of
 from dqlite_py.cli.installer.k3s.configuration import K3s, is_true
 from dqlite_py.cli.installer.layout import Layout
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.config.parsing import parse_cron
 from dqlite_py.errors import InvalidSetting, StartRefused
+from dqlite_py.text_files import read_text
 
 _CRON: Final = "etcd-snapshot-schedule-cron"
 _K3S_DIRECTORIES: Final = (Path("/etc/rancher/k3s"), Path("/var/lib/kubelet"))  # besides its data directory

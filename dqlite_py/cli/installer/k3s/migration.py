@@ -21,7 +21,6 @@ from typing import Final
 from dqlite_py.cli.failures import describe_failure
 from dqlite_py.cli.installer import restore
 from dqlite_py.cli.installer.data_import import import_data
-from dqlite_py.cli.installer.flags import read_text
 from dqlite_py.cli.installer.k3s import health as k3s_health
 from dqlite_py.cli.installer.k3s.configuration import K3S_UNIT, Datastore, K3s, read_k3s, unit_drop_in
 from dqlite_py.cli.installer.layout import Layout, read_record
@@ -42,6 +41,7 @@ from dqlite_py.cli.installer.steps import (
     write,
 )
 from dqlite_py.errors import DqliteError, StartRefused
+from dqlite_py.text_files import read_text
 
 UNDO_COMMAND: Final = "dqlite-py service undo-migration"
 EFFECT: Final = f"stops k3s, keeps its containers running, and can be reversed with `{UNDO_COMMAND}`"
