@@ -48,6 +48,10 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """
     TRANSACTION_TOO_LARGE: _Reason.ValueType  # 6
     """Transact has rolled back the transaction, because it changes too many pages."""
+    IDLE_TIMEOUT: _Reason.ValueType  # 7
+    """Transact has rolled back the transaction and given its lock to another writer, because the client
+    was idle for too long. The program may have relied on the lock, so do not replay the transaction.
+    """
     NO_DATABASE: _Reason.ValueType  # 20
     """For a gRPC status:"""
     KEY_FORGOTTEN: _Reason.ValueType  # 21
@@ -92,6 +96,10 @@ statement, as it does for OR FAIL. Transact keeps them.
 """
 TRANSACTION_TOO_LARGE: Reason.ValueType  # 6
 """Transact has rolled back the transaction, because it changes too many pages."""
+IDLE_TIMEOUT: Reason.ValueType  # 7
+"""Transact has rolled back the transaction and given its lock to another writer, because the client
+was idle for too long. The program may have relied on the lock, so do not replay the transaction.
+"""
 NO_DATABASE: Reason.ValueType  # 20
 """For a gRPC status:"""
 KEY_FORGOTTEN: Reason.ValueType  # 21
@@ -262,6 +270,7 @@ class Connection(_message.Message):
     HAS_READ_DEFAULT_KEYS_FIELD_NUMBER: _builtins.int
     LIMITS_EACH_STATEMENT_FIELD_NUMBER: _builtins.int
     SECURE_DELETE_FIELD_NUMBER: _builtins.int
+    TIME_ZONE_FIELD_NUMBER: _builtins.int
     foreign_keys: _builtins.bool
     """The PRAGMAs of these names. If foreign_keys is unset, foreign keys are enforced in databases
     that were created by a version that always enforced them.
@@ -295,6 +304,10 @@ class Connection(_message.Message):
     """The time limit of Execute applies to each statement, as in Transact."""
     secure_delete: _builtins.bool
     """PRAGMA secure_delete is ON instead of FAST."""
+    time_zone: _builtins.int
+    """A checksum of the rules of the client's time zone. If it differs from the server's, a statement
+    fails if it uses the date modifier 'localtime' or 'utc'. With 0, those use the server's zone.
+    """
     def __init__(
         self,
         *,
@@ -311,10 +324,11 @@ class Connection(_message.Message):
         has_read_default_keys: _builtins.bool = ...,
         limits_each_statement: _builtins.bool = ...,
         secure_delete: _builtins.bool = ...,
+        time_zone: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms", "_foreign_keys", b"_foreign_keys", "busy_timeout_ms", b"busy_timeout_ms", "foreign_keys", b"foreign_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms", "_foreign_keys", b"_foreign_keys", "busy_timeout_ms", b"busy_timeout_ms", "changes", b"changes", "foreign_keys", b"foreign_keys", "has_read_default_keys", b"has_read_default_keys", "ignore_check_constraints", b"ignore_check_constraints", "last_insert_rowid", b"last_insert_rowid", "legacy_alter_table", b"legacy_alter_table", "limits_each_statement", b"limits_each_statement", "own_versions", b"own_versions", "qualify_columns", b"qualify_columns", "recursive_triggers", b"recursive_triggers", "secure_delete", b"secure_delete", "total_changes", b"total_changes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms", "_foreign_keys", b"_foreign_keys", "busy_timeout_ms", b"busy_timeout_ms", "changes", b"changes", "foreign_keys", b"foreign_keys", "has_read_default_keys", b"has_read_default_keys", "ignore_check_constraints", b"ignore_check_constraints", "last_insert_rowid", b"last_insert_rowid", "legacy_alter_table", b"legacy_alter_table", "limits_each_statement", b"limits_each_statement", "own_versions", b"own_versions", "qualify_columns", b"qualify_columns", "recursive_triggers", b"recursive_triggers", "secure_delete", b"secure_delete", "time_zone", b"time_zone", "total_changes", b"total_changes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__busy_timeout_ms: _TypeAlias = _typing.Literal["busy_timeout_ms"]  # noqa: Y015
     _WhichOneofArgType__busy_timeout_ms: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms"]  # noqa: Y015
