@@ -1,4 +1,4 @@
-"""A cluster member embedded in an application's process. See DESIGN.md in this directory."""
+"""A cluster member embedded in an application's process. See server/DESIGN.md."""
 
 from __future__ import annotations
 

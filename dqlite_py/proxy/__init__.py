@@ -1,1 +1,1 @@
-"""The proxy through which k3s reaches the members. DESIGN.md describes it."""
+"""The proxy through which k3s reaches the members. See server/DESIGN.md."""
