@@ -9,7 +9,6 @@
 - ``sql``: SQL throughput compared with plain sqlite3.
 - ``sql-peers``: SQL throughput and CPU time compared with Canonical's dqlite.
 - ``http``: SQL over HTTP compared with etcd's puts, under h2load.
-- ``transfers``: moving a gigabyte in and out, and the latency of concurrent requests.
 - ``rewind``: point-in-time recovery of a gigabyte from a bucket.
 - ``uplink``: the share of a slow link that an upload to a bucket uses.
 - ``links``: put latency over slow links, and with 1 to 7 members.
@@ -44,7 +43,6 @@ from bench import (
     small_machines,
     sql,
     sql_peers,
-    transfers,
     uplink,
 )
 from bench.call_budget import find_rises, load_budget, record_budget
@@ -213,9 +211,6 @@ def write_report(results: Result, directory: Path) -> None:
     elif "over_http" in results:
         stem += "-http"
         text = over_http.markdown(results)
-    elif "steps" in results:
-        stem += "-transfers"
-        text = transfers.markdown(results)
     elif "rewinds" in results:
         stem += "-rewind"
         text = rewind.markdown(results)
@@ -438,18 +433,6 @@ def run_growth(arguments: argparse.Namespace) -> int:
     try:
         work = partial(growth.measure, sizes, arguments.megabytes, results, log_progress, steps)
         run_recording_failure("growth", "steps", results, work)
-    finally:
-        write_report(results, arguments.out)
-    return 1 if results["failed"] else 0
-
-
-def run_transfers(arguments: argparse.Namespace) -> int:
-    what = f"{arguments.megabytes} MB, half in etcd's keys and half in an SQL database"
-    if arguments.elsewhere:
-        what += f"; the data of two of the three servers is in {arguments.elsewhere}"
-    results = result_header(what)
-    try:
-        transfers.measure(arguments.megabytes << 20, results, log_progress, arguments.elsewhere)
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
@@ -743,11 +726,6 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.add_argument("--out", type=Path, default=results)
     subparser = commands.add_parser("growth", help="compare operations on many keys with etcd")
     add_growth_arguments(subparser, results)
-    subparser = commands.add_parser("transfers", help="move data in and out of three servers")
-    subparser.set_defaults(command=run_transfers)
-    subparser.add_argument("--megabytes", type=int, default=1024)
-    subparser.add_argument("--elsewhere", type=Path, help="a directory on another disk, for two servers")
-    subparser.add_argument("--out", type=Path, default=results)
     add_overload_arguments(commands.add_parser("overload", help="send more puts than a cluster can execute"))
     add_rewind_arguments(commands.add_parser("rewind", help="rewind a day from a bucket"), results)
     add_uplink_arguments(commands.add_parser("uplink", help="upload snapshots over a limited link"))

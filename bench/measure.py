@@ -9,13 +9,17 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from bench.failures import CannotMeasure
+from harness.memory import peak_bytes
 from harness.processes import Cluster, ServerProcess, run
 
+PROGRAM = str(Path(sys.executable).with_name("dqlite-py"))
 GRACE_S = 30.0
+STEP_TIMEOUT_S = 1200.0
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
@@ -24,6 +28,17 @@ def rss_mb(pid: int) -> float:
     found = re.search(r"VmRSS:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     assert found is not None
     return round(int(found[1]) * 1024 / 1e6, 1)
+
+
+def wait_for_peak_mib(process: subprocess.Popen[bytes]) -> int:
+    """Wait for a process and return its peak memory in MiB. A last-moment peak may be missed."""
+    max_bytes, deadline_s = 0, time.monotonic() + STEP_TIMEOUT_S
+    while process.poll() is None and time.monotonic() < deadline_s:
+        with suppress(OSError, StopIteration):  # the process has just exited
+            max_bytes = peak_bytes(process.pid)
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(0.05)
+    return max_bytes >> 20
 
 
 def cpu_s(pid: int) -> float:

@@ -24,8 +24,8 @@ from typing import Any, Final
 from bench.counting_proxy import counting_proxy
 from bench.failures import CannotMeasure
 from bench.kubernetes_day import KubernetesKeyspace, checksums_in
+from bench.measure import PROGRAM, STEP_TIMEOUT_S, wait_for_peak_mib
 from bench.report import Result
-from bench.transfers import PROGRAM, STDERR_TAIL_BYTES, STEP_TIMEOUT_S, wait_for_peak_mib
 from dqlite_py.backup import encryption, snapshot_file
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
@@ -40,6 +40,7 @@ WRITERS: Final = 4
 COMPACT_EVERY_MINUTES: Final = 5  # as kube-apiserver does
 QUIET_S: Final = 2.0  # without writes on either side of the target, for the clock tolerance
 POLL_S: Final = 1.0
+STDERR_TAIL_BYTES: Final = 300
 
 
 @dataclass(frozen=True)
