@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import AuthRefusal, CredentialRequired, PermissionDenied
@@ -12,6 +12,7 @@ from dqlite_py.auth.state import ANONYMOUS_CALLER, EMBEDDING_PROGRAM_CALLER, Aut
 
 # Raises an AuthRefusal unless the state permits the caller's operation.
 PermissionCheck = Callable[[AuthState, Caller | None], None]
+_Action = Callable[[], None]
 
 
 class PermissionRevocationMonitor:
@@ -83,44 +84,40 @@ class PermissionRevocationMonitor:
         return not after.enabled or old is None or (new is not None and old.password == new.password)
 
 
-@asynccontextmanager
-async def cancel_on_revocation(
+def cancel_on_revocation(
     auth_cache: AuthCache, caller: Caller | None, require: PermissionCheck
-) -> AsyncIterator[None]:
-    """Run an ``async with`` block that is cancelled if the caller loses the required permission.
-
-    PermissionDenied is raised in that case.
-    """
-    scope = asyncio.timeout(None)
-    try:
-        async with scope:
-            grant = PermissionRevocationMonitor(auth_cache, caller, require, lambda: scope.reschedule(0))
-            try:
-                yield
-            finally:
-                grant.close()
-    except TimeoutError:
-        if scope.expired():
-            raise PermissionDenied from None
-        raise
+) -> AbstractAsyncContextManager[None]:
+    """Run an ``async with`` block that is cancelled, with PermissionDenied, if the caller loses the permission."""
+    return _cancellable(
+        PermissionDenied, lambda cancel: PermissionRevocationMonitor(auth_cache, caller, require, cancel).close
+    )
 
 
-@asynccontextmanager
-async def cancel_when_auth_is_disabled(auth_cache: AuthCache) -> AsyncIterator[None]:
+def cancel_when_auth_is_disabled(auth_cache: AuthCache) -> AbstractAsyncContextManager[None]:
     """Run an ``async with`` block that is cancelled, with CredentialRequired, when authentication is disabled."""
 
-    def observe(state: AuthState) -> None:
-        if not state.enabled and scope.when() is None:
-            scope.reschedule(0)
+    def monitor(cancel: _Action) -> _Action:
+        def observe(state: AuthState) -> None:
+            if not state.enabled:
+                cancel()
 
+        auth_cache.observers[observe] = None
+        return lambda: auth_cache.observers.pop(observe)
+
+    return _cancellable(CredentialRequired, monitor)
+
+
+@asynccontextmanager
+async def _cancellable(refusal: type[AuthRefusal], monitor: Callable[[_Action], _Action]) -> AsyncIterator[None]:
+    """``monitor`` gets a function that cancels the block, and returns one that ends the monitoring."""
     try:
         async with asyncio.timeout(None) as scope:
-            auth_cache.observers[observe] = None
+            close = monitor(lambda: scope.reschedule(0) if scope.when() is None else None)
             try:
                 yield
             finally:
-                del auth_cache.observers[observe]
+                close()
     except TimeoutError:
         if scope.expired():
-            raise CredentialRequired from None
+            raise refusal from None
         raise
