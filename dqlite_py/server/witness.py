@@ -216,7 +216,7 @@ class WitnessHealthServer:
     """A minimal HTTP server for a witness's /health, /livez, /readyz, /metrics and /version.
 
     It serves one request per connection and never reads a body. The regular HTTP server is not
-    used, because it would increase the witness's memory use by 10%.
+    used, because its HTTP/1.1 modules alone would add 2.5 MB to the witness's memory.
     """
 
     def __init__(self, witness: Witness) -> None:
