@@ -22,9 +22,9 @@ from hashlib import md5
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.backup import s3_client
-from dqlite_py.backup.daemon_thread import start_daemon_thread
 from dqlite_py.backup.s3_client import MISSING_BOTO3_MESSAGE as MISSING_BOTO3_MESSAGE
 from dqlite_py.backup.s3_client import NOT_S3_MESSAGE, TransientError
+from dqlite_py.loop.daemon_thread import start_daemon_thread
 
 SCHEME: Final = "s3://"
 _FIRST_RANGE_BYTES: Final = 64 << 10  # enough for a manifest and the ZIP directory

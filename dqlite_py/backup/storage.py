@@ -22,10 +22,10 @@ from importlib.util import find_spec
 from typing import IO, Final
 
 from dqlite_py.backup import s3
-from dqlite_py.backup.daemon_thread import start_daemon_thread
 from dqlite_py.backup.s3 import FileVersion as FileVersion
 from dqlite_py.backup.s3_client import ArchivedError
 from dqlite_py.errors import StartRefused
+from dqlite_py.loop.daemon_thread import start_daemon_thread
 from dqlite_py.system.disk import UNSUPPORTED_ERRNOS, atomic_write
 
 UNFINISHED_SUFFIX: Final = ".part"  # of a file that is being written

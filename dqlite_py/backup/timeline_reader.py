@@ -11,12 +11,12 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from dqlite_py.backup import segments
-from dqlite_py.backup.daemon_thread import start_daemon_thread
 from dqlite_py.backup.encryption import AgeIdentities
 from dqlite_py.backup.history import UNKNOWN_MARK, HistoryMismatch, mark_of, marks_differ
 from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline, segment_end_ms
 from dqlite_py.backup.segments import ArchivedEntry, ArchiveSegment
 from dqlite_py.backup.snapshot_file import SnapshotRefused
+from dqlite_py.loop.daemon_thread import start_daemon_thread
 
 # A bucket's latency would dominate the time for many small segments, so some are read ahead.
 _READ_AHEAD_FILES: Final = 8

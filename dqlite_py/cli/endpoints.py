@@ -93,6 +93,7 @@ class ServerTarget:
         options: list[tuple[str, Any]] = [
             ("grpc.max_receive_message_length", MAX_RESPONSE_BYTES),
             ("grpc.enable_http_proxy", 0),  # ignore proxy variables, as etcdctl does
+            ("grpc.use_local_subchannel_pool", 1),  # do not inherit another channel's wait before a reconnect
             ("grpc.keepalive_time_ms", int(1000 * PING_AFTER_S)),  # a stream has no other timeout
             ("grpc.min_reconnect_backoff_ms", int(1000 * PROBE_TIMEOUT_S)),  # the connect timeout
         ]

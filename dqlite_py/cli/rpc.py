@@ -20,7 +20,7 @@ from dqlite_py.system.escaping import printable
 CALL_TIMEOUT_S = 5.0
 
 
-def grpc_stub_for_request(make_stub: Callable[..., Any], request: Message) -> Any:
+def _stub_for_request(make_stub: Callable[..., Any], request: Message) -> Any:
     """Return a gRPC stub for the method that takes ``request``, such as Put for a PutRequest.
 
     ``make_stub`` is the channel's method that creates the stub, such as ``channel.unary_unary``.
@@ -57,8 +57,9 @@ class ServerConnection:
     Use it as a context manager. Create it on the command's thread; any thread may then use it.
     """
 
-    def __init__(self, target: ServerTarget) -> None:
+    def __init__(self, target: ServerTarget, *, timeout_s: float = CALL_TIMEOUT_S) -> None:
         self.target = target
+        self._timeout_s = timeout_s
         self._user = current_credentials()
         self._metadata: tuple[tuple[str, str], ...] = ()
 
@@ -69,12 +70,13 @@ class ServerConnection:
     def __exit__(self, *_: object) -> None:
         self._channel.close()
 
-    def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S, *, may_log_in: bool = True) -> Any:
+    def call(self, request: Message, timeout_s: float | None = None, *, may_log_in: bool = True) -> Any:
         """Send ``request`` to the unary gRPC method for its message type, and return the response.
 
         Logs in first if needed. Raises ServerCallFailed with the server's error message, or with
         the reason why the server is unreachable.
         """
+        timeout_s = self._timeout_s if timeout_s is None else timeout_s
         try:
             if may_log_in:
                 self._log_in(timeout_s)
@@ -82,15 +84,15 @@ class ServerConnection:
         except grpc.RpcError as error:
             raise _call_error(error, self.target) from None
 
-    def call_streaming(self, request: Message) -> Iterator[Any]:
-        """Make a server-streaming call without a timeout, and yield its responses.
+    def call_streaming(self, request: Message, timeout_s: float | None = None) -> Iterator[Any]:
+        """Make a server-streaming call, by default without a timeout, and yield its responses.
 
         Raises ServerCallFailed if the call fails.
         """
-        stub = grpc_stub_for_request(self._channel.unary_stream, request)
+        stub = _stub_for_request(self._channel.unary_stream, request)
         try:
             self._log_in(CALL_TIMEOUT_S)
-            yield from stub(request, metadata=self._metadata)
+            yield from stub(request, timeout=timeout_s, metadata=self._metadata)
         except grpc.RpcError as error:
             raise _call_error(error, self.target) from None
 
@@ -100,7 +102,7 @@ class ServerConnection:
             self._metadata = (("token", self._call(login, timeout_s).token),)
 
     def _call(self, request: Message, timeout_s: float) -> Any:
-        stub = grpc_stub_for_request(self._channel.unary_unary, request)
+        stub = _stub_for_request(self._channel.unary_unary, request)
         return stub(request, timeout=timeout_s, metadata=self._metadata)
 
 

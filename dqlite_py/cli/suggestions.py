@@ -109,11 +109,10 @@ def closest_match(
     for candidate in (wanted, EQUIVALENT_OPTIONS.get(wanted, wanted)):
         if candidate in names.values():
             return candidate
-    from difflib import get_close_matches  # imported lazily, because typos are rare
+    from dqlite_py.config.misspellings import nearest  # imported lazily, because typos are rare
 
     longer = [candidate for candidate in names if len(bare) > 1 and candidate.startswith(bare)]
-    close = longer or get_close_matches(bare, names, n=1, cutoff=min_similarity)
-    return names[close[0]] if close else ""
+    return names.get(longer[0] if longer else nearest(bare, names, min_similarity) or "", "")
 
 
 class SuggestingCommand(click.Command):

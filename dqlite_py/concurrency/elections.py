@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from dqlite_py import errors
 from dqlite_py.concurrency import locks
 from dqlite_py.concurrency.locks import KeyspaceClient, LockContender, LockWaitQueue
+from dqlite_py.key_range import prefix_end
 from dqlite_py.pb import election_pb2, kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 
@@ -119,7 +120,7 @@ class _ElectionObserver:
         await self._client.watch(
             rpc.WatchCreateRequest(
                 key=self._prefix,
-                range_end=locks.prefix_range_end(self._prefix),
+                range_end=prefix_end(self._prefix),
                 start_revision=revision + 1,
                 filters=[rpc.WatchCreateRequest.NODELETE],
             ),

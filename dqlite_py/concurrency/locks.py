@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from dqlite_py import errors
+from dqlite_py.key_range import prefix_end
 from dqlite_py.pb import kv_pb2, lock_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 
@@ -71,16 +72,11 @@ def contender_key(name: bytes, lease: int) -> bytes:
     return lock_key_prefix(name) + format(lease, "x").encode()
 
 
-def prefix_range_end(prefix: bytes) -> bytes:
-    """Return the exclusive range end that selects all keys that start with a lock's ``prefix``."""
-    return prefix[:-1] + bytes((prefix[-1] + 1,))
-
-
 def oldest_key_request(prefix: bytes, *, keys_only: bool = False) -> rpc.RangeRequest:
     """Build a range request for the key with the lowest create revision under ``prefix``."""
     return rpc.RangeRequest(
         key=prefix,
-        range_end=prefix_range_end(prefix),
+        range_end=prefix_end(prefix),
         limit=1,
         sort_order=rpc.RangeRequest.ASCEND,
         sort_target=rpc.RangeRequest.CREATE,
@@ -95,7 +91,7 @@ def predecessor_request(prefix: bytes, revision: int) -> rpc.RangeRequest:
     """
     return rpc.RangeRequest(
         key=prefix,
-        range_end=prefix_range_end(prefix),
+        range_end=prefix_end(prefix),
         limit=1,
         sort_order=rpc.RangeRequest.DESCEND,
         sort_target=rpc.RangeRequest.CREATE,
@@ -136,7 +132,7 @@ def build_leave_lock_queue_txn(prefix: bytes, key: bytes, revision: int) -> rpc.
     """
     is_first = rpc.Compare(
         key=prefix,
-        range_end=prefix_range_end(prefix),
+        range_end=prefix_end(prefix),
         target=rpc.Compare.CREATE,
         result=rpc.Compare.GREATER,
         create_revision=revision - 1,

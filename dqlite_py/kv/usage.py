@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.auth.state import ALL_KEYS, Caller, KeyRangeSet
+from dqlite_py.key_range import prefix_end
 from dqlite_py.kv import store
 from dqlite_py.kv.committed_reader import CommittedReader
 from dqlite_py.kv.machine import EtcdStateMachine
@@ -56,7 +57,7 @@ class UsageScanner:
 
 def scan_chunk(view: RevisionView, request: ScanUsageRequest, readable: KeyRangeSet = ALL_KEYS) -> ScanUsageResponse:
     """Count the rows that follow the request's cursor, until the chunk is full."""
-    prefix, end = request.prefix, _prefix_end(request.prefix)
+    prefix, end = request.prefix, prefix_end(request.prefix)
     recent_after = request.cursor.recent_after_revision or max(
         view.revision - RECENT_REVISIONS, view.compact_revision, store.FIRST_REVISION
     )
@@ -73,11 +74,6 @@ def scan_chunk(view: RevisionView, request: ScanUsageRequest, readable: KeyRange
         response.cursor.key, response.cursor.row_id, _ = rows[-1]
         response.cursor.recent_after_revision = recent_after
     return response
-
-
-def _prefix_end(prefix: bytes) -> bytes:
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else store.OPEN_RANGE_END
 
 
 def _readable_rows(

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from dqlite_py.loop.daemon_thread import start_daemon_thread
 from dqlite_py.loop.shield import shielded
 
 T = TypeVar("T")
@@ -68,19 +68,19 @@ def run_in_daemon_thread(work: Callable[[], T], name: str) -> asyncio.Future[T]:
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
-    def deliver(complete: Callable[[], None]) -> None:
-        if not future.cancelled():
-            complete()
+    def deliver(outcome: Future[T]) -> None:
+        if future.cancelled():
+            return
+        if (error := outcome.exception()) is None:
+            future.set_result(outcome.result())
+        elif isinstance(error, StopIteration):  # a future rejects it, and would then never complete
+            future.set_exception(RuntimeError(f"the offloaded function raised {error!r}"))
+        else:
+            future.set_exception(error)
 
-    def run() -> None:
-        try:
-            complete = partial(future.set_result, work())
-        except StopIteration as error:  # a future rejects it, and would then never complete
-            complete = partial(future.set_exception, RuntimeError(f"the offloaded function raised {error!r}"))
-        except Exception as error:
-            complete = partial(future.set_exception, error)
+    def wake(outcome: Future[T]) -> None:
         with suppress(RuntimeError):  # the loop has closed, so the result is not needed
-            loop.call_soon_threadsafe(deliver, complete)
+            loop.call_soon_threadsafe(deliver, outcome)
 
-    threading.Thread(target=run, name=name, daemon=True).start()
+    start_daemon_thread(work, name).add_done_callback(wake)
     return future

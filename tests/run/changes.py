@@ -43,6 +43,7 @@ TESTS_BY_PACKAGE: Final[Mapping[str, str]] = {
     "cluster": "cluster operators",
     "concurrency": "concurrency",
     "config": "config server/test_flags_on_servers.py",
+    "key_range.py": "concurrency kv",
     "crc32.py": "test_crc32.py journal",
     "disk_activity.py": "test_disk_activity.py system replica",
     "django": "django",

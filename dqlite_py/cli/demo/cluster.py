@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import queue
 import random
 import signal
 import socket
@@ -15,39 +14,33 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 import click
-import grpc
-from google.protobuf.message import Message
 
-from dqlite_py.cli.rpc import grpc_stub_for_request
+from dqlite_py.cli.endpoints import ServerTarget
+from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, fetch_members
+from dqlite_py.key_range import prefix_end
 from dqlite_py.pb import kv_pb2, rpc_pb2
 
 # --- the client -----------------------------------------------------------------------------------
 CALL_TIMEOUT_S = 10.0
-KEYS_PER_PAGE = 1000
 
 
 class DemoFailed(click.ClickException):
     """A demo step had an unexpected result. The demo exits with code 1."""
 
 
-class DemoClient:
-    """A gRPC connection to one demo server. Methods raise ``grpc.RpcError``."""
+class DemoClient(ServerConnection):
+    """A connection to one demo server, with the few calls that the demo repeats. Methods raise ServerCallFailed."""
 
-    def __init__(self, target: str) -> None:
-        self._channel = grpc.insecure_channel(
-            target, options=[("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
-        )
+    def __init__(self, address: str) -> None:
+        super().__init__(ServerTarget(address), timeout_s=CALL_TIMEOUT_S)
+        self.__enter__()  # the connection lives as long as its server's process
 
     def close(self) -> None:
         """Close the connection and every watch on it."""
-        self._channel.close()
-
-    def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S) -> Any:
-        """Send ``request`` to the unary gRPC method for its message type, and return the response."""
-        return grpc_stub_for_request(self._channel.unary_unary, request)(request, timeout=timeout_s)
+        self.__exit__()
 
     def put(self, key: str, value: str, lease: int = 0, timeout_s: float = CALL_TIMEOUT_S) -> rpc_pb2.PutResponse:
         """Put one key."""
@@ -60,23 +53,9 @@ class DemoClient:
         return response.kvs[0].value.decode() if response.kvs else None
 
     def get_prefix(self, prefix: str, *, local: bool = False) -> dict[str, str]:
-        """Read all keys under ``prefix`` at one revision.
-
-        With ``local``, the server uses its own data without consulting the leader (a serializable
-        read).
-        """
-        values: dict[str, str] = {}
-        key, end, revision = prefix.encode(), prefix_end(prefix), 0
-        while True:
-            request = rpc_pb2.RangeRequest(
-                key=key, range_end=end, limit=KEYS_PER_PAGE, revision=revision, serializable=local
-            )
-            page = self.call(request)
-            values |= {one.key.decode(): one.value.decode() for one in page.kvs}
-            if not page.more:
-                return values
-            revision = revision or page.header.revision
-            key = page.kvs[-1].key + b"\0"
+        """Read all keys under ``prefix``. With ``local``, the server does not consult the leader."""
+        request = rpc_pb2.RangeRequest(key=prefix.encode(), range_end=prefix_end(prefix.encode()), serializable=local)
+        return {one.key.decode(): one.value.decode() for one in self.call(request).kvs}
 
     def compare_and_swap(self, key: str, expected: str, value: str) -> bool:
         """Set ``key`` to ``value`` if its value is ``expected``. Return whether the swap happened."""
@@ -89,55 +68,19 @@ class DemoClient:
 
     def members(self) -> list[rpc_pb2.Member]:
         """Return the member list, ordered by name."""
-        response = self.call(rpc_pb2.MemberListRequest(linearizable=True))
-        return sorted(response.members, key=lambda member: str(member.name))
+        return sorted(fetch_members([self.target])[1], key=lambda member: str(member.name))
 
     def status(self) -> rpc_pb2.StatusResponse:
         """Return this server's response to etcd's Status call, with its leader and Raft indexes."""
         return cast(rpc_pb2.StatusResponse, self.call(rpc_pb2.StatusRequest()))
 
-    def watch(self, prefix: str) -> DemoWatch:
-        """Watch all keys under ``prefix``. Returns once the server has created the watch."""
-        return DemoWatch(grpc_stub_for_request(self._channel.stream_stream, rpc_pb2.WatchRequest()), prefix)
-
-
-class DemoWatch:
-    """An open watch stream of the demo. Read it with ``events``."""
-
-    def __init__(self, stub: Any, prefix: str) -> None:
-        self._requests: queue.SimpleQueue[rpc_pb2.WatchRequest | None] = queue.SimpleQueue()
-        create = rpc_pb2.WatchCreateRequest(key=prefix.encode(), range_end=prefix_end(prefix))
-        self._requests.put(rpc_pb2.WatchRequest(create_request=create))
-        self._stream = stub(iter(self._requests.get, None), timeout=CALL_TIMEOUT_S)
-        created = next(self._stream)
-        if not created.created or created.canceled:
-            raise DemoFailed(f"cannot watch {prefix}: {created.cancel_reason}")
-
-    def events(self, count: int) -> Iterator[kv_pb2.Event]:
-        """Yield the next ``count`` events as they come, then close the watch."""
-        try:
-            while count > 0:
-                for event in next(self._stream).events:
-                    yield event
-                    count -= 1
-        finally:
-            self._requests.put(None)
-            self._stream.cancel()
-
-
-def format_rpc_error(error: grpc.RpcError) -> str:
-    """Return the status code and message of a failed gRPC call."""
-    call: Any = error
-    return f"{call.code().name}: {call.details()}"
-
-
-def prefix_end(prefix: str) -> bytes:
-    """Return etcd's ``range_end`` that selects all keys that begin with ``prefix``.
-
-    The last byte of ``prefix`` must not be 0xff.
-    """
-    data = prefix.encode()
-    return data[:-1] + bytes([data[-1] + 1])
+    def watch(self, prefix: str, count: int) -> Iterator[kv_pb2.Event]:
+        """Return the next ``count`` events under ``prefix``. The server has created the watch when this returns."""
+        create = rpc_pb2.WatchCreateRequest(key=prefix.encode(), range_end=prefix_end(prefix.encode()))
+        responses = self.call_streaming(rpc_pb2.WatchRequest(create_request=create), CALL_TIMEOUT_S)
+        if not (first := next(responses)).created or first.canceled:
+            raise DemoFailed(f"cannot watch {prefix}: {first.cancel_reason}")
+        return itertools.islice((event for response in responses for event in response.events), count)
 
 
 # --- processes ------------------------------------------------------------------------------------
@@ -416,7 +359,7 @@ class WriteLoad:
         sent_s = time.monotonic()
         try:
             server.put(key, value, timeout_s=PUT_TIMEOUT_S)
-        except grpc.RpcError:
+        except ServerCallFailed:
             with self._lock:
                 self._in_flight -= 1
                 self.outcome.unknown_outcomes += 1

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import TypeVar
 
 import click
-import grpc
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
@@ -30,10 +29,10 @@ from dqlite_py.cli.demo.cluster import (
     LoadResult,
     WriteLoad,
     allocate_layouts,
-    format_rpc_error,
     server_command,
 )
 from dqlite_py.cli.output import table_lines
+from dqlite_py.cli.rpc import ServerCallFailed
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.pb import admin_pb2, rpc_pb2
@@ -166,12 +165,12 @@ class DemoTour:
         """Watch a prefix on the third server while writing to it through the first two."""
         with self._step_section("Watch a prefix on one server while writing through the others"):
             first, second, third = self._cluster.processes
-            watch = third.client.watch("demo/watched/")
+            watch = third.client.watch("demo/watched/", 3)
             first.client.put("demo/watched/a", "1")
             second.client.put("demo/watched/a", "2")
             first.client.call(rpc_pb2.DeleteRangeRequest(key=b"demo/watched/a"))
             seen = []
-            for event in watch.events(3):
+            for event in watch:
                 kind = "DELETE" if event.type else "PUT"
                 seen.append((kind, event.kv.value.decode()))
                 self._print(
@@ -184,12 +183,12 @@ class DemoTour:
         """Attach a key to a lease and wait until the key expires."""
         with self._step_section(f"Attach a key to a {LEASE_TTL_S} s lease and wait for it to expire"):
             first, second, _ = self._cluster.processes
-            watch = second.client.watch("demo/leased")
+            watch = second.client.watch("demo/leased", 2)
             granted_s = time.monotonic()
             lease = first.client.call(rpc_pb2.LeaseGrantRequest(TTL=LEASE_TTL_S)).ID
             first.client.put("demo/leased", "for a while", lease)
             self._print(f"{first.name}: put demo/leased with lease {lease:x}")
-            kinds = [event.type for event in watch.events(2)]
+            kinds = [event.type for event in watch]
             lived_s = time.monotonic() - granted_s
             self._print(f"{second.name}: key deleted after {lived_s:.1f} s")
             expect(kinds == [0, 1], "the watch did not see a put and a delete")
@@ -315,8 +314,8 @@ class DemoTour:
         self._console.print(f"\n[bold]{self._step}. {text}[/bold]", highlight=False)
         try:
             yield
-        except grpc.RpcError as error:
-            raise DemoFailed(f"a request failed: {format_rpc_error(error)}") from None
+        except ServerCallFailed as error:
+            raise DemoFailed(f"a request failed: {error.cause}") from None
 
     def _print(self, text: str) -> None:
         self._console.print(f"{' ' * STEP_INDENT}{text}", highlight=False, markup=False, soft_wrap=True)
@@ -350,8 +349,8 @@ def wait_until(description: str, poll: Callable[[], T], is_done: Callable[[T], b
             if is_done(result):
                 return result
             problem = ""
-        except grpc.RpcError as error:
-            problem = f": {format_rpc_error(error)}"
+        except ServerCallFailed as error:
+            problem = f": {error.cause}"
         if time.monotonic() > deadline_s:
             raise DemoFailed(f"timed out after {WAIT_TIMEOUT_S:g} s waiting until {description}{problem}")
         time.sleep(POLL_INTERVAL_S)

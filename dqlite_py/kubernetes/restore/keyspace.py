@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from dqlite_py.errors import StartRefused
-from dqlite_py.kv.store import OPEN_RANGE_END
+from dqlite_py.key_range import prefix_end
 from dqlite_py.pb.kv_pb2 import KeyValue
 from dqlite_py.pb.restore_pb2 import ReadHistoryRequest, ReadHistoryResponse
 
@@ -43,14 +43,14 @@ class Keyspace:
 
     def scan(self, prefix: bytes, substring: bytes = b"", *, all_versions: bool = False) -> Iterator[KeyValue]:
         """Yield the keys that start with ``prefix`` and contain ``substring``, by key and revision."""
-        end = _prefix_end(prefix)
+        end = prefix_end(prefix)
         return self._versions(
             ReadHistoryRequest(key=prefix, range_end=end, substring=substring, all_versions=all_versions)
         )
 
     def newest(self, prefix: bytes) -> KeyValue | None:
         """Return the existing key with this prefix that was written last, if there is any."""
-        candidates = self._versions(ReadHistoryRequest(key=prefix, range_end=_prefix_end(prefix), newest_only=True))
+        candidates = self._versions(ReadHistoryRequest(key=prefix, range_end=prefix_end(prefix), newest_only=True))
         return max(candidates, key=lambda one: one.mod_revision, default=None)
 
     def _versions(self, request: ReadHistoryRequest) -> Iterator[KeyValue]:
@@ -74,8 +74,3 @@ class Keyspace:
                 "find another source"
             )
         return page
-
-
-def _prefix_end(prefix: bytes) -> bytes:
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes((stem[-1] + 1,)) if stem else OPEN_RANGE_END

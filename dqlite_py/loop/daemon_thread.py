@@ -1,4 +1,4 @@
-"""Background work of blocking code, on a destination that may be slow or hang."""
+"""Background work that may hang, such as a call to a disk or a resolver. This module does not import asyncio."""
 
 from __future__ import annotations
 
