@@ -22,12 +22,8 @@ from weakref import WeakKeyDictionary
 import apsw
 
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
+from dqlite_py.user_sql import regexp
 
-MAX_REGEXP_TEXT_BYTES: Final = 1 << 20  # a search cannot be interrupted, but it releases the GIL
-_PATTERN_MEMORY_BYTES: Final = 1 << 20
-_MAX_CACHED_PATTERNS: Final = 16  # compiled patterns
-_MAX_PATTERN_BYTES: Final = 64 << 10
-_MAX_SEARCH_STEPS: Final = 1 << 30  # RE2 may run each of its instructions for each byte
 _UNCOUNTED_BYTES: Final = 4096  # an aggregate's value up to this size is not counted as held memory
 _WIDEST_CHARACTER_BYTES: Final = 4
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -201,24 +197,6 @@ def _digest(name: str) -> Callable[[Any], str]:
     return digest
 
 
-@lru_cache(_MAX_CACHED_PATTERNS)
-def _compile_pattern(pattern: bytes) -> Any:
-    """Compile a pattern with RE2. Python's ``re`` can take unbounded time or memory."""
-    try:
-        import re2
-    except ImportError:
-        raise ValueError("REGEXP needs the package google-re2 on the server: pip install google-re2") from None
-    if len(pattern) > _MAX_PATTERN_BYTES:
-        raise ValueError(f"the pattern is longer than {_MAX_PATTERN_BYTES} bytes")
-    re2.purge()  # clear re2's own cache
-    options = re2.Options()
-    options.max_mem, options.log_errors = _PATTERN_MEMORY_BYTES, False
-    try:
-        return re2.compile(pattern, options)
-    except re2.error as error:
-        raise ValueError(f"invalid RE2 pattern: {error.args[0].decode(errors='replace')}") from None
-
-
 def _regexp_function(caller: FunctionContext) -> Callable[[Any, Any], bool]:
     """Return the ``regexp`` function, which stops when its statement is cancelled."""
 
@@ -227,13 +205,9 @@ def _regexp_function(caller: FunctionContext) -> Callable[[Any, Any], bool]:
             raise apsw.SQLError("this function must run on a thread")
         if caller.should_stop():
             raise apsw.InterruptError("interrupted")
-        data = text if isinstance(text, bytes) else str(text).encode()
-        if len(data) > MAX_REGEXP_TEXT_BYTES:
-            raise ValueError(f"the text has {len(data)} bytes, but REGEXP accepts at most {MAX_REGEXP_TEXT_BYTES}")
-        compiled = _compile_pattern(_text(pattern).encode())
-        if compiled.programsize * len(data) > _MAX_SEARCH_STEPS:
-            raise ValueError(f"the pattern is too complex for a text of {len(data)} bytes")
-        return compiled.search(data) is not None
+        if isinstance(text, bytes) and len(text) > regexp.MAX_TEXT_BYTES:  # its repr is up to four times as long
+            raise ValueError(f"the blob has {len(text)} bytes, but REGEXP accepts at most {regexp.MAX_TEXT_BYTES}")
+        return regexp.search(_text(pattern), str(text))  # Django also searches the repr of a blob
 
     return search
 
