@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -72,6 +71,6 @@ class BackupHealth:
 
     def effective_flags(self, given: Iterable[tuple[str, str]]) -> tuple[str, ...]:
         """Return the backup settings among the ``given`` names and values as flags, with the keys that are in use."""
-        flags = {name: value for name, value in given if re.fullmatch(BACKUP_FLAGS, name)}
+        flags = {name: value for name, value in given if name in BACKUP_FLAGS}
         flags |= {"snapshot-recipients": ",".join(self.recipients)} if self.recipients else {}
         return tuple(f"--{name}={value}" for name, value in flags.items())

@@ -64,7 +64,7 @@ def _findings(view: ClusterView, settings: Settings, k3s: K3s) -> Iterator[Findi
         problem = f"k3s on this machine does not use this datastore; it has {k3s.datastore.value}"
         yield Finding(problem, remedy, is_advisory=not is_expected)
     else:
-        if not settings.configured.only("snapshot-schedule|snapshot-changes"):
+        if not settings.configured.only("snapshot-schedule", "snapshot-changes"):
             yield _NO_BACKUPS
         if is_expected:
             yield from _health()

@@ -15,6 +15,7 @@ import pwd
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import count
 from typing import Final
 
@@ -36,6 +37,7 @@ from dqlite_py.system.tls.self_signed import replace_files
 
 RETRY_DELAY_S: Final = 1.0
 MAX_JOIN_ATTEMPTS: Final = 15  # matches how long a server tries to join
+_TEXT_OPTIONS: Final = ("owner", "peer-url", "data-dir", "name", "server", "initial-cluster", "initial-cluster-state")
 ADVICE_BY_FAILURE: Final = {
     EnrollmentFailureReason.UNREACHABLE: "start that server, check its firewall, or list more with --server URL,URL",
     EnrollmentFailureReason.WRONG_TOKEN: "print the current token with `dqlite-py service token` on a server",
@@ -47,51 +49,70 @@ ADVICE_BY_FAILURE: Final = {
 }
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="dqlite_py.cli.provision", description=__doc__)
-    parser.add_argument("folder", help="the directory with the token and the certificates")
-    parser.add_argument("hosts", nargs="*", help="the machine's addresses and names")
-    parser.add_argument("--resume", action="store_true", help="replace placeholders, if any")
-    parser.add_argument("--can-resume", action="store_true", help="the service will use --resume")
-    parser.add_argument("--owner", help="the user that runs the server")
-    parser.add_argument("--retire", action="append", default=[], help="a name that the certificates must not have")
-    parser.add_argument("--witness", action="store_true", help="write the certificates of a witness")
-    for name in ("data-dir", "name", "server", "initial-cluster", "initial-cluster-state"):
-        parser.add_argument(f"--{name}", default="", help="the server's setting of the same name")
-    parser.add_argument("--peer-url", default="", help="the peer URL of this machine")
-    return parser
+@dataclass(frozen=True, slots=True)
+class CertificateRequest:
+    """The machine for which certificates are written. The last five fields are the server's settings."""
+
+    folder: str  # the directory with the token and the certificates
+    hosts: Sequence[str] = ()  # the machine's addresses and names
+    retire: Sequence[str] = ()  # names that the certificates must not have
+    owner: str = ""  # the user that runs the server
+    peer_url: str = ""
+    witness: bool = False
+    can_resume: bool = False  # the service will use --resume
+    data_dir: str = ""
+    name: str = ""
+    server: str = ""
+    initial_cluster: str = ""
+    initial_cluster_state: str = ""
+
+    def as_arguments(self) -> list[str]:
+        """Return the form in which every release saves a pending request."""
+        words = [f"--{name}={getattr(self, name.replace('-', '_'))}" for name in _TEXT_OPTIONS]
+        words += ["--witness"] * self.witness + ["--can-resume"] * self.can_resume
+        return [*words, *(f"--retire={host}" for host in self.retire), self.folder, *self.hosts]
+
+    @classmethod
+    def parse(cls, arguments: Sequence[str]) -> CertificateRequest:
+        """Return the request that ``as_arguments`` has written."""
+        parser = argparse.ArgumentParser(prog="dqlite_py.cli.provision", argument_default=argparse.SUPPRESS)
+        parser.add_argument("folder")
+        parser.add_argument("hosts", nargs="*")
+        parser.add_argument("--retire", action="append")
+        for name in (*_TEXT_OPTIONS, "witness", "can-resume"):
+            parser.add_argument(f"--{name}", action="store" if name in _TEXT_OPTIONS else "store_true")
+        return cls(**vars(parser.parse_args(arguments)))
 
 
 def _urls(text: str) -> list[str]:
     return [url.strip().rstrip("/") for url in text.split(",") if url.strip()]
 
 
-def _machine(options: argparse.Namespace) -> MachineInfo:
-    listed = [entry.partition("=")[::2] for entry in _urls(options.initial_cluster)]
-    others = [url for name, url in listed if name != options.name]
-    if options.server or options.initial_cluster_state == "existing":
+def _machine(request: CertificateRequest) -> MachineInfo:
+    listed = [entry.partition("=")[::2] for entry in _urls(request.initial_cluster)]
+    others = [url for name, url in listed if name != request.name]
+    if request.server or request.initial_cluster_state == "existing":
         role = MissingCaAction.WAITS_FOR_CA
-    elif others and not options.can_resume:
+    elif others and not request.can_resume:
         role = MissingCaAction.DERIVES_CA_FROM_TOKEN
     else:
-        is_first = not others or options.name == min(name for name, _ in listed)
+        is_first = not others or request.name == min(name for name, _ in listed)
         role = MissingCaAction.CREATES_CA if is_first else MissingCaAction.WAITS_FOR_CA
     return MachineInfo(
-        tuple(options.hosts),
+        tuple(request.hosts),
         role,
-        (*_urls(options.server), *others),
-        next(iter(_urls(options.peer_url)), ""),
-        options.witness,
-        os.path.exists(os.path.join(options.data_dir, IDENTITY_FILE)),
+        (*_urls(request.server), *others),
+        next(iter(_urls(request.peer_url)), ""),
+        request.witness,
+        os.path.exists(os.path.join(request.data_dir, IDENTITY_FILE)),
     )
 
 
-def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
-    options = _parser().parse_args(arguments)
-    machine = _machine(options)
-    owner_uid = pwd.getpwnam(options.owner).pw_uid if options.owner else os.geteuid()
-    directory = CertificateDirectory(options.folder, owner_uid, options.retire)
-    token = load_current_token(options.data_dir) if machine.has_data else None
+def _provision(request: CertificateRequest, *, may_defer: bool) -> None:
+    machine = _machine(request)
+    owner_uid = pwd.getpwnam(request.owner).pw_uid if request.owner else os.geteuid()
+    directory = CertificateDirectory(request.folder, owner_uid, request.retire)
+    token = load_current_token(request.data_dir) if machine.has_data else None
     token = token or ClusterToken.parse(read_token(directory.path(TOKEN_FILE)))
     provisioner = CertificateProvisioner(directory, token, machine)
     with directory.locked():
@@ -102,7 +123,7 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
             is_unreachable = error.failure is EnrollmentFailureReason.UNREACHABLE
             if not (may_defer and is_unreachable and is_new and not machine.has_data):
                 raise
-            replace_files({directory.path(CERTIFICATES_PENDING_FILE): json.dumps(arguments).encode()})
+            replace_files({directory.path(CERTIFICATES_PENDING_FILE): json.dumps(request.as_arguments()).encode()})
             provisioner.issue_from_token_derived_ca()
             print(f"No server is reachable ({error}). The certificates will be fetched before the first start.")
             return
@@ -119,13 +140,13 @@ def _resume(directory: str) -> None:
     """
     try:
         with open(os.path.join(directory, CERTIFICATES_PENDING_FILE)) as file:
-            arguments = json.load(file)
+            request = CertificateRequest.parse(json.load(file))
     except FileNotFoundError:
         return
-    is_limited, reported = bool(_parser().parse_args(arguments).server), ""
+    is_limited, reported = bool(request.server), ""
     for attempt in count(1):
         try:
-            _provision(arguments, may_defer=False)
+            _provision(request, may_defer=False)
         except EnrollmentFailed as error:
             if error.failure is not EnrollmentFailureReason.UNREACHABLE or (
                 is_limited and attempt >= MAX_JOIN_ATTEMPTS
@@ -139,14 +160,13 @@ def _resume(directory: str) -> None:
             return
 
 
-def main(arguments: Sequence[str]) -> str | None:
-    """Write the certificates; return an error message if that fails."""
-    options = _parser().parse_args(arguments)
+def write_certificates(request: CertificateRequest, *, resumes: bool = False) -> str | None:
+    """Write the certificates, or only replace placeholders if ``resumes``. Return an error message if that fails."""
     try:
-        if options.resume:
-            _resume(options.folder)
+        if resumes:
+            _resume(request.folder)
         else:
-            _provision(arguments, may_defer=True)
+            _provision(request, may_defer=True)
     except EnrollmentFailed as error:
         return f"cannot get certificates from {error}; {ADVICE_BY_FAILURE[error.failure]}"
     except InvalidSetting as error:
@@ -154,8 +174,14 @@ def main(arguments: Sequence[str]) -> str | None:
     except StartRefused as error:
         return error.reason
     except (DqliteError, OSError) as error:
-        return f"cannot write the certificates in {options.folder}: {error}"
+        return f"cannot write the certificates in {request.folder}: {error}"
     return None
+
+
+def main(arguments: Sequence[str]) -> str | None:
+    """Run as a program, with ``--resume DIRECTORY`` or a whole request. Return an error message if that fails."""
+    request = CertificateRequest.parse([word for word in arguments if word != "--resume"])
+    return write_certificates(request, resumes="--resume" in arguments)
 
 
 if __name__ == "__main__":

@@ -7,12 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-# Patterns for the names of flags.
-TIMING_FLAGS: Final = "heartbeat-interval|election-timeout|pre-vote"
-DESTINATION_FLAGS: Final = "snapshot-(dir|mirror)"
-BACKUP_FLAGS: Final = f"{DESTINATION_FLAGS}|snapshot-(schedule|retention|max-age|changes|history|recipients)"
-INHERITED_FLAGS: Final = (
-    f"{TIMING_FLAGS}|{BACKUP_FLAGS}|snapshot-(count|catchup-entries)|quota-backend-bytes|auto-compaction-[a-z]+"
+TIMING_FLAGS: Final = ("heartbeat-interval", "election-timeout", "pre-vote")
+DESTINATION_FLAGS: Final = ("snapshot-dir", "snapshot-mirror")
+RETENTION_FLAGS: Final = ("snapshot-retention", "snapshot-max-age")
+ARCHIVE_FLAGS: Final = ("snapshot-changes", "snapshot-history")
+BACKUP_FLAGS: Final = (*DESTINATION_FLAGS, *RETENTION_FLAGS, *ARCHIVE_FLAGS, "snapshot-schedule", "snapshot-recipients")
+INHERITED_FLAG: Final = re.compile(
+    "|".join((*TIMING_FLAGS, *BACKUP_FLAGS))
+    + "|snapshot-(count|catchup-entries)|quota-backend-bytes|auto-compaction-[a-z]+"
     "|max-(learners|request-bytes|txn-ops|concurrent-streams)|grpc-keepalive-[a-z-]+|watch-progress-notify-interval"
     "|sql-([a-z]+-timeout|min-cpu-percent)|corrupt-check-time|page-check-rate|auth-token-ttl|bcrypt-cost|cluster-name"
 )

@@ -16,7 +16,7 @@ from typing import Any, Final
 from dqlite_py.config import data_directory
 from dqlite_py.config.endpoint import WILDCARD_HOSTS, Endpoint
 from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, flags_set_by_gates, ignored_gate_warnings
-from dqlite_py.config.inheritance import INHERITED_FLAGS
+from dqlite_py.config.inheritance import INHERITED_FLAG
 from dqlite_py.config.settings import (
     CLIENT_TLS_PORT,
     PEER_TLS_PORT,
@@ -117,7 +117,7 @@ def _without_ineffective_openings(config: ServerConfig, sources: SettingSources)
 
 def _inheritable_flags(sources: SettingSources, values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for name, value in values.items():
-        if re.fullmatch(INHERITED_FLAGS, name) and (given := sources.find(name)) and given.value is not None:
+        if INHERITED_FLAG.fullmatch(name) and (given := sources.find(name)) and given.value is not None:
             yield name, str(value if isinstance(given.value, list | tuple) else given.value)
 
 

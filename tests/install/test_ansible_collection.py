@@ -183,7 +183,7 @@ def test_flags_converge_and_others_stay() -> None:
     saved = ["--cluster-init", "--tls-san=a", "--log-level=debug", "--strict-reconfig-check"]
     wanted = {"tls-san": ["a", "b"], "log-level": None, "strict-reconfig-check": True, "election-timeout": 5000}
     request = parse_set(flag_changes(wanted, saved), {})
-    assert request.flags.words == ("--tls-san=a", "--tls-san=b", "--election-timeout=5000")
+    assert request.flags == ("--tls-san=a", "--tls-san=b", "--election-timeout=5000")
     assert request.unset == ("log-level",)
     kept = [word for word in saved if name_of(word) not in ("tls-san", "log-level")]
     assert flag_changes(wanted, [*kept, *request.flags]) == []

@@ -111,7 +111,7 @@ def assert_fits(situation: Situation, decision: Decision) -> None:
     assert settings.flags.is_on("follow-address") == ("--address" not in situation.words)
     if settings.flags.is_on("follow-address"):
         assert settings.flags.value("exclude-addresses") == k3s.record.get("virtual-ip", "")
-    assert not settings.saved.without("cluster-init|server|address|snapshot-schedule|snapshot-history")
+    assert not settings.saved.without("cluster-init", "server", "address", "snapshot-schedule", "snapshot-history")
     assert settings.saved.value("snapshot-history") == "48h"
     assert settings.flags.value("snapshot-schedule") == "0 */12 * * *"
     assert decision.is_join == ("--server" in situation.words and not situation.service.has_data)
@@ -194,7 +194,7 @@ def test_an_existing_server_gets_the_archive_with_k3s_and_otherwise_a_note(words
 
 def test_an_upgrade_does_not_open_a_listed_peer_port_on_other_addresses() -> None:
     flags = Situation("", Command.UPGRADE, "uplink", "10.0.0.2", member(LISTED)).decide().choices.settings.flags
-    assert not flags.only("follow-address|listen-peer-urls")
+    assert not flags.only("follow-address", "listen-peer-urls")
 
 
 def test_a_list_of_peers_does_not_take_the_client_address_out_of_the_certificate() -> None:
@@ -206,7 +206,7 @@ def test_a_member_without_tls_never_follows_its_machine_onto_another_interface()
     def upgraded(network: str, unit_flags: Flags) -> Flags:
         service = member("--server=http://10.0.0.1:2379", unit_flags=unit_flags)
         flags = Situation("", Command.UPGRADE, network, "10.0.0.2", service).decide().choices.settings.flags
-        return flags.only("follow-address|address-interface")
+        return flags.only("follow-address", "address-interface")
 
     confined = FOLLOWING.plus(["--address-interface=eth0"])
     assert upgraded("uplink", Flags()) == upgraded("down", confined) == confined
@@ -432,4 +432,4 @@ def test_a_backup_setting_without_a_translation_is_refused_until_a_flag_replaces
 def test_a_migration_keeps_the_metrics_arguments_of_embedded_etcd(exposes: str) -> None:
     words = ["listen-metrics-urls=http://0.0.0.0:9381", "metrics=extensive"]
     saved = migration({"etcd-expose-metrics": exposes, "etcd-arg": "\n".join(words)}).choices.settings.saved
-    assert [*saved.only("listen-metrics-urls|metrics")] == [f"--{word}" for word in words]
+    assert [*saved.only("listen-metrics-urls", "metrics")] == [f"--{word}" for word in words]

@@ -78,7 +78,7 @@ def test_a_bucket_is_inherited_only_with_the_secrets_that_the_offer_names(monkey
     offer = read_offer(load(BUCKET | {"token": "hidden" * 8, "name": "hidden"}, {}, {}, checks_data_dir=False))
     assert "hidden" not in repr(offer)
     lacking = inherit(joining(offer), find_fault)
-    assert lacking.inheritance.flags.words == ("--snapshot-schedule=@daily",)
+    assert lacking.inheritance.flags == ("--snapshot-schedule=@daily",)
     (warning,) = omission_warnings(lacking)
     assert "AWS_SECRET_ACCESS_KEY=... AWS_REGION=edge-1 dqlite-py service set --snapshot-dir=s3://" in warning
     complete = inherit(joining(offer, **KEYS), find_fault)

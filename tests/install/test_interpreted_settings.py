@@ -54,7 +54,7 @@ def test_the_installer_and_the_server_agree(seed: int, tmp_path: Path, monkeypat
         layout.environment_file.write_text("".join(f'{name}="{value}"\n' for name, value in variables.items()))
         settings = resolve(layout, parse_install(flags, {}).flags, "10.0.0.2")
 
-        options = as_options(settings.command_line.words, commands_flags())
+        options = as_options(settings.command_line, commands_flags())
         given = dict(option.removeprefix("--").partition("=")[::2] for option in options)
         in_file = read_config_file(given.pop("config-file")) if file else {}
         sources = SettingSources(given, variables, in_file)

@@ -144,7 +144,7 @@ def test_the_error_is_that_of_the_last_exit(line: str, cause: str, monkeypatch: 
     ],
 )
 def test_a_member_with_data_accepts_only_the_backup_that_it_came_from(earlier, words, is_refused, command) -> None:
-    service = member("--cluster-init", restored=Flags(tuple(earlier.split())))
+    service = member("--cluster-init", restored=Flags(earlier.split()))
     situation = Situation(f"--cluster-init {words}", command, service=service, installed_address="10.0.0.2")
     if is_refused:
         with pytest.raises(StartRefused, match=r"service restore /mnt/.*service uninstall --data"):

@@ -12,7 +12,7 @@ import pytest
 
 from dqlite_py.cli.installer.backup_continuation import BackupSource, continue_backups
 from dqlite_py.cli.installer.choices import choose
-from dqlite_py.cli.installer.flags import Flags
+from dqlite_py.cli.installer.flags import Flags, family
 from dqlite_py.errors import StartRefused
 from harness import released
 from harness.processes import eventually
@@ -33,7 +33,7 @@ FILES = "cat /etc/passwd; find /etc /var/lib /usr/local/bin | sort"
 
 def backup_flags(words: str, source: BackupSource) -> set[str]:
     facts = Situation(f"--cluster-init --restore=/mnt/copy {words}").facts()
-    return {*choose(continue_backups(facts, source)).settings.saved.only("snapshot-.*")}
+    return {*choose(continue_backups(facts, source)).settings.saved.only(*family("snapshot-*"))}
 
 
 def advised(message: str) -> str:

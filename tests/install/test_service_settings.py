@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.installer.flags import read_flags
+from dqlite_py.cli.provision import CertificateRequest
 from harness.released import COMMITS
 from harness.systemd.machine import INSTALL, SystemdMachine, booted
 from tests.install.roots import SYSTEMD_MACHINES
@@ -36,7 +37,7 @@ def running_flags(machine: SystemdMachine) -> set[str]:
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_saved_flags_read_the_same_from_any_editor(encoding: str, tmp_path: Path) -> None:
     (tmp_path / "flags").write_bytes("--cluster-init\r\n\r\n--name=é b\r\n".encode(encoding))
-    assert read_flags(tmp_path / "flags").words == ("--cluster-init", "--name=é b")
+    assert read_flags(tmp_path / "flags") == ("--cluster-init", "--name=é b")
 
 
 @pytest.mark.process
@@ -164,3 +165,13 @@ def test_a_released_service_is_upgraded_in_place(machine: SystemdMachine, releas
     assert (machine.check_output(kept), running_flags(machine)) == (before, flags | {"--follow-address"})
     assert machine.check_output("dqlite-py --version").split()[-1] in machine.check_output("dqlite-py status")
     assert rows(machine) == [1]
+
+
+def test_a_pending_request_for_certificates_keeps_the_form_of_every_release() -> None:
+    saved = ["--owner=dqlite-py", "--name=n2", "--peer-url=", "--server=https://10.0.0.1:2379", "--initial-cluster="]
+    saved += ["--initial-cluster-state=", "--retire=old", "--can-resume", "--data-dir=/data", "/etc/x", "n2", "::1"]
+    request = CertificateRequest.parse(saved)
+    assert (request.folder, request.hosts, request.retire) == ("/etc/x", ["n2", "::1"], ["old"])
+    assert (request.server, request.can_resume, request.witness) == ("https://10.0.0.1:2379", True, False)
+    assert sorted(request.as_arguments()) == sorted(saved)
+    assert CertificateRequest.parse(request.as_arguments()) == request

@@ -12,8 +12,9 @@ from ipaddress import ip_address
 from typing import Final
 
 from dqlite_py.cli.go_flags import WrongFlag, commands_flags
-from dqlite_py.cli.installer.flags import RESTORE_FLAGS, ROLE_FLAGS, Flags, either_form, name_of
+from dqlite_py.cli.installer.flags import RESTORE_FLAGS, ROLE_FLAGS, Flags, either_form, family, name_of, value_of
 from dqlite_py.config import nearest
+from dqlite_py.config.inheritance import DESTINATION_FLAGS
 from dqlite_py.errors import StartRefused
 
 USAGE: Final = """\
@@ -73,10 +74,10 @@ INSTANCE_VARIABLE: Final = "INSTALL_DQLITE_PY_INSTANCE"  # an instance's own com
 FORCE_VARIABLE: Final = "INSTALL_DQLITE_PY_FORCE"
 FORCE_ADVICE: Final = f"--force (for a package manager, with {FORCE_VARIABLE}=true)"
 NO_VIRTUAL_IP: Final = "none"
-_K3S_OPTIONS: Final = "k3s-installer|migrate|record-k3s-settings|virtual-ip"
+_K3S_OPTIONS: Final = ("k3s-installer", "migrate", "record-k3s-settings", "virtual-ip")
 _SWITCHES: Final = ("dry-run", "force", "help", "k3s", "migrate", "record-k3s-settings")
 _OPTIONS: Final = ("instance", "k3s-installer", "output", "source", "token", "token-file", "unset", "virtual-ip")
-_PATH_FLAGS: Final = "[a-z-]+-file|snapshot-dir|snapshot-mirror|restore|restore-identity|k3s-installer"
+_PATH_FLAGS: Final = (*family("*-file"), *DESTINATION_FLAGS, "restore", "restore-identity", "k3s-installer")
 _K3S_FLAGS_HINT: Final = "The flags of k3s belong in /etc/rancher/k3s/config.yaml."
 _URL: Final = r"https?://([^][/,:@\s]+|\[[^],]+\]):[0-9]+/?"
 
@@ -108,13 +109,13 @@ class Request:
         how, it also replaces what an earlier attempt said about that.
         """
         names = [name.removeprefix("experimental-") for name in (*map(name_of, self.flags), *self.unset)]
-        saved = saved.without(either_form([*names, *(f"experimental-{name}" for name in names)]))
+        saved = saved.without(*either_form(*names, *(f"experimental-{name}" for name in names)))
         if self.flags.is_on("cluster-init") or self.flags.value("server"):
-            saved = saved.without("cluster-init|server")
-        if has_new_role := is_new and self.flags.only(ROLE_FLAGS):
-            saved = saved.without(f"{ROLE_FLAGS}|initial-cluster-state|witness|replica")
+            saved = saved.without("cluster-init", "server")
+        if has_new_role := is_new and self.flags.only(*ROLE_FLAGS):
+            saved = saved.without(*ROLE_FLAGS, "initial-cluster-state", "witness", "replica")
         if (has_new_role or self.flags.value("server")) and not saved.is_on("auto-restore"):
-            saved = saved.without(RESTORE_FLAGS)
+            saved = saved.without(*RESTORE_FLAGS)
         return saved.plus(self.flags)
 
 
@@ -133,11 +134,11 @@ def parse_install(arguments: Sequence[str], environment: Mapping[str, str]) -> R
     except ValueError:
         raise StartRefused(reason="INSTALL_DQLITE_PY_EXEC contains an unclosed quote") from None
     try:
-        given = Flags(tuple(_normalize(words[1:] if words[:1] == ["server"] else words)))  # k3s accepts that word
+        given = Flags(_normalize(words[1:] if words[:1] == ["server"] else words))  # k3s accepts that word
     except WrongFlag as error:
         raise WrongFlag(f"{error} {_K3S_FLAGS_HINT}" if "--k3s" in words else str(error), error.unknown) from None
     defaults = {"server": "DQLITE_PY_SERVER", "source": "INSTALL_DQLITE_PY_SOURCE"}
-    if not given.only("token|token-file"):
+    if not given.only("token", "token-file"):
         defaults |= {"token": "DQLITE_PY_TOKEN", "token-file": "DQLITE_PY_TOKEN_FILE"}
     inherited = [f"--{name}={environment[key]}" for name, key in defaults.items() if environment.get(key)]
     return _request(given.with_defaults(*inherited), environment)
@@ -145,24 +146,24 @@ def parse_install(arguments: Sequence[str], environment: Mapping[str, str]) -> R
 
 def parse_set(arguments: Sequence[str], environment: Mapping[str, str]) -> Request:
     """Parse the arguments of ``service set``. Raises the errors of ``parse_install``."""
-    given = Flags(tuple(_normalize(arguments)))
-    for word in given.only(f"k3s|{_K3S_OPTIONS}|source|token|token-file"):
-        command = "dqlite-py service install" + (" --k3s" if word in given.only(_K3S_OPTIONS) else "")
+    given = Flags(_normalize(arguments))
+    for word in given.only("k3s", *_K3S_OPTIONS, "source", "token", "token-file"):
+        command = "dqlite-py service install" + (" --k3s" if word in given.only(*_K3S_OPTIONS) else "")
         raise StartRefused(reason=f"`service set` cannot change --{name_of(word)}; pass it to `{command}`")
     return _request(given, environment)
 
 
 def _request(given: Flags, environment: Mapping[str, str]) -> Request:
-    for word in given.only("instance|k3s-installer|unset|virtual-ip"):
-        if not word.partition("=")[2]:  # an unset shell variable must not select the default service
+    for word in given.only("instance", "k3s-installer", "unset", "virtual-ip"):
+        if not value_of(word):  # an unset shell variable must not select the default service
             raise StartRefused(reason=f"--{name_of(word)} needs a value")
-    for word in () if given.is_on("k3s") else given.only(_K3S_OPTIONS):
+    for word in () if given.is_on("k3s") else given.only(*_K3S_OPTIONS):
         raise StartRefused(reason=f"--{name_of(word)} needs --k3s")
     virtual_ip = given.value("virtual-ip")
     with suppress(ValueError):  # a check reports a value that is not an address
         virtual_ip = str(ip_address(virtual_ip))
     return Request(
-        flags=given.without("|".join((*_SWITCHES, *_OPTIONS))),
+        flags=given.without(*_SWITCHES, *_OPTIONS),
         unset=tuple(name.removeprefix("--") for name in given.items("unset")),
         instance=given.value("instance") or environment.get(INSTANCE_VARIABLE, ""),
         source=given.value("source"),
@@ -193,8 +194,8 @@ def _normalize(words: Sequence[str]) -> Iterator[str]:
         if "=" not in word and name not in _SWITCHES and rest and (name == "unset" or not rest[0].startswith("-")):
             word = f"{word}={rest.pop(0)}"
         _check(word)
-        value = word.partition("=")[2]
-        if re.fullmatch(_PATH_FLAGS, name) and value and "://" not in value:
+        value = value_of(word)
+        if name in _PATH_FLAGS and value and "://" not in value:
             word = f"--{name}={os.path.join(os.getcwd(), value)}"  # the service runs in another directory
         yield word
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 
 from dqlite_py.cli.installer.choices import DEFAULT_BACKUPS
 from dqlite_py.cli.installer.facts import Facts
-from dqlite_py.cli.installer.flags import Flags, config_line, name_of
+from dqlite_py.cli.installer.flags import Flags, config_line, name_of, value_of
 from dqlite_py.cli.installer.k3s.migration import REVISION_BUMP
 from dqlite_py.cli.installer.settings import revised
-from dqlite_py.config.inheritance import BACKUP_FLAGS, DESTINATION_FLAGS
+from dqlite_py.config.inheritance import ARCHIVE_FLAGS, BACKUP_FLAGS, DESTINATION_FLAGS
 from dqlite_py.errors import StartRefused
 
 
@@ -31,13 +31,13 @@ def continue_backups(facts: Facts, source: BackupSource) -> Facts:
     StartRefused if the lost cluster had one, or may have had one, and the operator has not decided about it.
     """
     settings, own = facts.settings, facts.settings.configured
-    recorded = Flags(tuple(filter(str.isprintable, (source.recorded or Flags()).only(BACKUP_FLAGS))))
+    recorded = Flags(filter(str.isprintable, (source.recorded or Flags()).only(*BACKUP_FLAGS)))
     defaults = _defaults(facts, recorded, source.public_keys)
     mirror = recorded.value("snapshot-mirror")
     drops_mirror = (
         mirror and not own.only("snapshot-mirror") and own.value("snapshot-dir") == recorded.value("snapshot-dir")
     )
-    if drops_mirror or not own.only(DESTINATION_FLAGS):
+    if drops_mirror or not own.only(*DESTINATION_FLAGS):
         _require_no_destination(facts, source, recorded, defaults)
     if settings.config_file:
         return facts
@@ -51,22 +51,22 @@ def _defaults(facts: Facts, recorded: Flags, public_keys: tuple[str, ...]) -> Fl
     own = facts.settings.configured
     if facts.settings.values.schedule == "":
         return Flags()  # the operator has turned the backups off
-    decided = "|snapshot-(changes|history)" * facts.settings.values.decides_archive
-    wanted = recorded.without(DESTINATION_FLAGS + decided)
+    decided = ARCHIVE_FLAGS if facts.settings.values.decides_archive else ()
+    wanted = recorded.without(*DESTINATION_FLAGS, *decided)
     if public_keys and not wanted.value("snapshot-recipients") and _makes_backups(facts, wanted):
         wanted = wanted.without("snapshot-recipients").plus([f"--snapshot-recipients={','.join(public_keys)}"])
-    return Flags(tuple(word for word in wanted if not own.only(name_of(word))))
+    return Flags(word for word in wanted if not own.only(name_of(word)))
 
 
 def _makes_backups(facts: Facts, defaults: Flags) -> bool:
     flags = facts.settings.configured.with_defaults(*defaults, *[DEFAULT_BACKUPS] * facts.request.k3s)
-    return bool(flags.values("snapshot-schedule|snapshot-changes"))
+    return bool(flags.values("snapshot-schedule", "snapshot-changes"))
 
 
 def _require_no_destination(facts: Facts, source: BackupSource, recorded: Flags, defaults: Flags) -> None:
-    words = [word for word in recorded.only(DESTINATION_FLAGS) if word.partition("=")[2]]
+    words = [word for word in recorded.only(*DESTINATION_FLAGS) if value_of(word)]
     if words:
-        found = f"the backup's cluster saved its backups in {' and '.join(recorded.values(DESTINATION_FLAGS))}"
+        found = f"the backup's cluster saved its backups in {' and '.join(recorded.values(*DESTINATION_FLAGS))}"
     elif source.recorded is None and source.place:
         found = "the backup does not record where its cluster saved its backups"
         words = [f"--snapshot-mirror={source.place}", *[DEFAULT_BACKUPS] * (not _makes_backups(facts, defaults))]

@@ -19,13 +19,13 @@ from dqlite_py.cli.installer.k3s_checks import check_fit, check_k3s
 from dqlite_py.errors import StartRefused
 from dqlite_py.kubernetes.keys import bootstrap_key
 
-_JOIN_FLAGS: Final = "server|config-file"
+_JOIN_FLAGS: Final = ("server", "config-file")
 
 
 def check(facts: Facts) -> Choices:
     """Return the choices for an installation that may proceed. Raises StartRefused otherwise."""
     for name in facts.request.unset:
-        if not facts.service.saved.only(either_form([name])):
+        if not facts.service.saved.only(*either_form(name)):
             raise StartRefused(reason=f"--unset {name}: {facts.settings.layout.flags_file} has no such flag")
     if facts.command is Command.INSTALL:
         _check_install(facts)
@@ -71,7 +71,7 @@ def _check_restore(facts: Facts) -> None:
             if path in facts.host.unreadable_paths:
                 raise StartRefused(reason=f"--{name}: cannot read {path}")
         return
-    given, earlier = facts.idle_restore_flags.only(SOURCE_FLAGS), facts.service.restored
+    given, earlier = facts.idle_restore_flags.only(*SOURCE_FLAGS), facts.service.restored
     is_other = {*map(os.path.normpath, given)} != {*map(os.path.normpath, earlier)}
     if given.value("restore") and is_other and not facts.service.has_unknown_source:
         origin, option = f", which came from {shlex.join(earlier)}" if earlier else "", facts.settings.layout.option
@@ -90,7 +90,7 @@ def _check_install(facts: Facts) -> None:
         raise StartRefused(reason=f"{path} exists, but is not from this installer; choose another --instance")
     if settings.config_file:
         _check_beside_config_file(facts)
-    elif not settings.saved.only(ROLE_FLAGS):
+    elif not settings.saved.only(*ROLE_FLAGS):
         raise StartRefused(
             reason="pass --cluster-init to create a cluster, or --server https://HOST:2379 --token TOKEN to join one"
         )
@@ -106,7 +106,7 @@ def _check_beside_config_file(facts: Facts) -> None:
     """The server ignores flags beside a configuration file. Refuse those whose purpose the file misses."""
     settings, request = facts.settings, facts.request
     file, in_file = settings.config_file, settings.flags
-    for name in map(name_of, request.flags.without(f"{CERTIFICATE_FLAGS}|config-file")):
+    for name in map(name_of, request.flags.without(*CERTIFICATE_FLAGS, "config-file")):
         if not (in_file.only(name) or (name == "cluster-init" and not in_file.only("server"))):
             raise StartRefused(reason=f"--{name} has no effect together with --config-file; add it to {file}")
     if (request.token or request.token_file) and not settings.uses_token_file:
@@ -124,12 +124,12 @@ def _check_set(facts: Facts) -> None:
     request, settings, layout = facts.request, facts.settings, facts.settings.layout
     if not (request.flags or request.unset):
         raise StartRefused(reason=f"name a flag to change, or --unset NAME. The saved flags are in {layout.flags_file}")
-    if settings.config_file and (ignored := request.flags.without(f"{CERTIFICATE_FLAGS}|config-file")):
+    if settings.config_file and (ignored := request.flags.without(*CERTIFICATE_FLAGS, "config-file")):
         raise StartRefused(
-            reason=f"the server takes all of its settings from {settings.config_file}; set {name_of(ignored.words[0])} "
+            reason=f"the server takes all of its settings from {settings.config_file}; set {name_of(ignored[0])} "
             f"there, and run `dqlite-py service install{layout.option}`"
         )
-    if not settings.config_file and not settings.saved.only(ROLE_FLAGS):
+    if not settings.config_file and not settings.saved.only(*ROLE_FLAGS):
         raise StartRefused(reason="the service needs one of --cluster-init, --server and --initial-cluster")
 
 
@@ -160,7 +160,7 @@ def _check_cluster(facts: Facts) -> None:
 
 def _check_membership(facts: Facts, servers: str) -> None:
     cluster = facts.cluster
-    has_joined_there = facts.service.saved.only(_JOIN_FLAGS) == facts.settings.saved.only(_JOIN_FLAGS)
+    has_joined_there = facts.service.saved.only(*_JOIN_FLAGS) == facts.settings.saved.only(*_JOIN_FLAGS)
     if cluster.contact is Contact.UNREACHABLE and not has_joined_there:
         raise StartRefused(
             reason=f"cannot reach {servers} to verify that this server's data belongs to that cluster; "

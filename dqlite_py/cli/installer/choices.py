@@ -10,7 +10,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dqlite_py.cli.installer.facts import Command, Facts
-from dqlite_py.cli.installer.flags import RESTORE_FLAGS, name_of
+from dqlite_py.cli.installer.flags import ADVERTISE_FLAGS, RESTORE_FLAGS, name_of
 from dqlite_py.cli.installer.k3s.configuration import Datastore
 from dqlite_py.cli.installer.k3s.etcd_settings import Translation, translate
 from dqlite_py.cli.installer.k3s_choices import choose_virtual_ip, migration_of
@@ -52,7 +52,7 @@ def choose(facts: Facts) -> Choices:
     if not settings.config_file:
         address = _address(facts)
         translation = _translation(facts, replace(settings, address=address))
-        saved = settings.saved.plus(translation.flags).without(RESTORE_FLAGS if facts.idle_restore_flags else "")
+        saved = settings.saved.plus(translation.flags).without(*RESTORE_FLAGS if facts.idle_restore_flags else ())
         if facts.request.k3s:
             saved = saved.with_defaults(DEFAULT_BACKUPS) if settings.values.schedule is None else saved
             saved = saved.plus([DEFAULT_HISTORY]) if settings.values.lacks_archive else saved
@@ -162,8 +162,9 @@ def _excluded(facts: Facts) -> list[str]:
 def _can_move(settings: Settings) -> bool:
     """Return whether the operator's settings and certificates stay valid at another address."""
     own = settings.saved
-    hosts = [urlsplit(url).hostname for url in own.items("listen-[a-z]+-urls") if url.lower().startswith("http")]
-    names_address = own.only("address|advertise-client-urls|initial-advertise-peer-urls|(peer-)?(cert-file|auto-tls)")
+    listened = own.items("listen-client-urls", "listen-peer-urls", "listen-metrics-urls")
+    hosts = [urlsplit(url).hostname for url in listened if url.lower().startswith("http")]
+    names_address = own.only("address", *ADVERTISE_FLAGS, "cert-file", "peer-cert-file", "auto-tls", "peer-auto-tls")
     return not (settings.config_file or names_address) and all(host in _UNSPECIFIC_HOSTS for host in hosts)
 
 

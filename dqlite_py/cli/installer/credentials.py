@@ -14,6 +14,7 @@ from pathlib import Path
 from stat import S_IMODE
 from typing import Final
 
+from dqlite_py.cli.installer.flags import ADVERTISE_FLAGS
 from dqlite_py.cli.installer.layout import Layout, Program, has_systemd
 from dqlite_py.cli.installer.paths import succeeds_as
 from dqlite_py.cli.installer.settings import Settings
@@ -138,7 +139,7 @@ def credential_steps(
         )
     if settings.signs_certificates:
         retired = [host for host in earlier_hosts if host not in _hosts(settings)]
-        urls = " ".join(settings.configured.values("[a-z-]*advertise-[a-z]+-urls|initial-cluster"))
+        urls = " ".join(settings.configured.values(*ADVERTISE_FLAGS, "initial-cluster"))
         if any(re.search(rf"//\[?{re.escape(host)}]?:", urls) for host in retired):
             retired = []  # the other members would no longer accept the certificate
         sign = partial(_sign_certificates, settings, retired, is_new_token=is_new)
@@ -183,17 +184,24 @@ def _sign_certificates(settings: Settings, retired: Sequence[str], *, is_new_tok
     """Create the cluster's CA or fetch it from another server, and write this machine's certificates."""
     from dqlite_py.cli import provision  # it needs installed packages
 
-    layout, flags, host_name = settings.layout, settings.configured, settings.host_name
+    layout, flags = settings.layout, settings.configured
     say(f"Signing certificates for {settings.address} in {layout.settings_directory}")
     peer_url = flags.value("listen-peer-urls") or settings.url("https", settings.port + 1)
-    words = [f"--owner={layout.name}", f"--name={flags.value('name') or host_name}"]
-    words.append(f"--peer-url={'' if is_new_token else peer_url}")  # no cluster can know a new token
-    words += [f"--{name}={flags.value(name)}" for name in ("server", "initial-cluster", "initial-cluster-state")]
-    words += [f"--retire={host}" for host in retired]
-    words += ["--witness"] * settings.is_witness + ["--can-resume"] * has_systemd()
-    if failure := provision.main(
-        [*words, f"--data-dir={settings.data_directory}", str(layout.settings_directory), *_hosts(settings)]
-    ):
+    request = provision.CertificateRequest(
+        str(layout.settings_directory),
+        _hosts(settings),
+        retired,
+        owner=layout.name,
+        peer_url="" if is_new_token else peer_url,  # no cluster can know a new token
+        witness=settings.is_witness,
+        can_resume=has_systemd(),
+        data_dir=str(settings.data_directory),
+        name=settings.values.name or settings.host_name,
+        server=flags.value("server"),
+        initial_cluster=flags.value("initial-cluster"),
+        initial_cluster_state=flags.value("initial-cluster-state"),
+    )
+    if failure := provision.write_certificates(request):
         raise StartRefused(reason=failure)
 
 

@@ -90,7 +90,7 @@ def missing_extras(settings: Settings, modules: Collection[str], *, with_regexp:
     """Return the extras that the settings need, and whose module is not among ``modules``."""
     needs = {
         S3: bool(settings.values.buckets),
-        ENCRYPTION: bool({*settings.configured.values("snapshot-recipients|restore-identity")} - {"none"}),
+        ENCRYPTION: bool({*settings.configured.values("snapshot-recipients", "restore-identity")} - {"none"}),
         REGEXP: with_regexp,
     }
     return [extra for extra, is_needed in needs.items() if is_needed and extra.module not in modules]

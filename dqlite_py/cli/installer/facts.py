@@ -146,7 +146,7 @@ class Facts:
     @property
     def is_asked_to_join(self) -> bool:
         """Whether this run, and not only an earlier one, names other servers."""
-        return bool(self.request.flags.only("server|initial-cluster|config-file"))
+        return bool(self.request.flags.only("server", "initial-cluster", "config-file"))
 
     @property
     def takes_variables(self) -> bool:
@@ -193,7 +193,7 @@ class Facts:
     def idle_restore_flags(self) -> Flags:
         """The given flags of a restore, if the server would ignore them because it has data."""
         is_idle = self.service.has_data and not self.settings.values.restores_automatically
-        return self.request.flags.only(RESTORE_FLAGS) if is_idle else Flags()
+        return self.request.flags.only(*RESTORE_FLAGS) if is_idle else Flags()
 
     @property
     def sets_up_k3s(self) -> bool:

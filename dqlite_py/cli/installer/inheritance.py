@@ -11,21 +11,20 @@ from typing import Final
 
 from dqlite_py.cli.installer.dependencies import S3
 from dqlite_py.cli.installer.facts import Facts, Inheritance
-from dqlite_py.cli.installer.flags import Flags, either_form, is_bucket, name_of
+from dqlite_py.cli.installer.flags import Flags, either_form, is_bucket, name_of, value_of
 from dqlite_py.cli.installer.k3s_choices import migration_of
 from dqlite_py.cli.installer.settings import revised
 from dqlite_py.config.inheritance import (
+    ARCHIVE_FLAGS,
     BACKUP_FLAGS,
     DESTINATION_FLAGS,
-    INHERITED_FLAGS,
+    INHERITED_FLAG,
     PUBLIC_VARIABLES,
+    RETENTION_FLAGS,
     TIMING_FLAGS,
     Offer,
 )
 
-# The flags that a failed preparation gives up, in turn. No backup leaves the machine without its recipients.
-_FALLBACKS: Final = ("snapshot-mirror", "snapshot-dir", "snapshot-recipients", INHERITED_FLAGS)
-_RETENTION: Final = "snapshot-(retention|max-age)"
 _CREDENTIALS: Final = "AWS_(SECRET_ACCESS_KEY|PROFILE|SHARED_CREDENTIALS_FILE|WEB_IDENTITY_TOKEN_FILE)"
 
 
@@ -49,21 +48,23 @@ def inherit(facts: Facts, find_fault: Callable[[Facts], str]) -> Facts:
 def inherit_less(facts: Facts, reason: str) -> Facts | None:
     """Return the facts without the inherited flags that most likely caused a failure; None if there are none."""
     flags = facts.inheritance.flags
-    named = tuple(word for word in flags.only(DESTINATION_FLAGS) if f"{word.partition('=')[2]};" in reason)
+    named = tuple(word for word in flags.only(*DESTINATION_FLAGS) if f"{value_of(word)};" in reason)
     named += tuple(filter(is_bucket, flags)) if S3.module in reason else ()
-    for dropped in filter(None, (named, *(flags.only(names).words for names in _FALLBACKS))):
+    # These are given up in turn. No backup leaves the machine without its recipients.
+    fallbacks = map(flags.only, ("snapshot-mirror", "snapshot-dir", "snapshot-recipients"))
+    for dropped in filter(None, (named, *fallbacks, flags)):
         omitted = {**facts.inheritance.omitted, **dict.fromkeys(dropped, reason)}
         return _with(facts, [word for word in flags if word not in dropped], omitted)
     return None
 
 
 def _with(facts: Facts, words: list[str], omitted: Mapping[str, str]) -> Facts:
-    own = Flags(tuple(word for word in facts.settings.saved if word not in facts.inheritance.flags))
-    omitted = {**omitted, **_unsafe(facts, Flags(tuple(words)), omitted)}
+    own = Flags(word for word in facts.settings.saved if word not in facts.inheritance.flags)
+    omitted = {**omitted, **_unsafe(facts, Flags(words), omitted)}
     words = [word for word in words if word not in omitted]
     variables = _public_variables(facts) if any(map(is_bucket, words)) else {}
     settings = revised(facts.settings, own.plus(words), facts.settings.address)
-    return replace(facts, settings=settings, inheritance=Inheritance(Flags(tuple(words)), variables, omitted))
+    return replace(facts, settings=settings, inheritance=Inheritance(Flags(words), variables, omitted))
 
 
 def _unsafe(facts: Facts, taken: Flags, omitted: Mapping[str, str]) -> dict[str, str]:
@@ -73,20 +74,20 @@ def _unsafe(facts: Facts, taken: Flags, omitted: Mapping[str, str]) -> dict[str,
     name. The cluster's policy is therefore dropped only for the default directory, whose disk it could fill.
     """
     offered, inherited = _offered(facts), facts.inheritance.flags
-    own = Flags(tuple(word for word in facts.settings.configured if word not in inherited))
-    reason = next((omitted[word] for word in Flags(tuple(omitted)).only(f"snapshot-(dir|recipients)|{_RETENTION}")), "")
-    for word in own.only(_RETENTION):
+    own = Flags(word for word in facts.settings.configured if word not in inherited)
+    required = Flags(omitted).only("snapshot-dir", "snapshot-recipients", *RETENTION_FLAGS)
+    reason = omitted[required[0]] if required else ""
+    for word in own.only(*RETENTION_FLAGS):
         reason = reason or ("" if word in offered else f"this machine has another --{name_of(word)}")
     if not reason:
         return {}
-    policy = f"|{_RETENTION}" + "|snapshot-changes" * bool(offered.only("snapshot-dir"))
-    policy *= not own.values(DESTINATION_FLAGS)
-    return dict.fromkeys(taken.only(DESTINATION_FLAGS + policy), reason)
+    policy = (*RETENTION_FLAGS, "snapshot-changes") if offered.only("snapshot-dir") else RETENTION_FLAGS
+    return dict.fromkeys(taken.only(*DESTINATION_FLAGS, *(() if own.values(*DESTINATION_FLAGS) else policy)), reason)
 
 
 def _offered(facts: Facts) -> Flags:
     flags = (facts.cluster.offer or Offer()).flags
-    return Flags(tuple(f"--{name}={value}" for name, value in flags.items() if value.isprintable()))
+    return Flags(f"--{name}={value}" for name, value in flags.items() if value.isprintable())
 
 
 def _wanted(facts: Facts) -> Flags:
@@ -96,18 +97,18 @@ def _wanted(facts: Facts) -> Flags:
     is_voting_server = not (settings.is_witness or settings.values.is_replica)
     # The installer's own default is no decision of the operator.
     given = [word for word in own if word in settings.saved or word not in settings.flags]
-    wanted = offered.only(INHERITED_FLAGS if is_voting_server else TIMING_FLAGS)
-    wanted = wanted.without(either_form(map(name_of, given)))
+    names = filter(INHERITED_FLAG.fullmatch, map(name_of, offered)) if is_voting_server else TIMING_FLAGS
+    wanted = offered.only(*names).without(*either_form(*map(name_of, given)))
     if migration_of(facts) or settings.values.schedule == "":
-        wanted = wanted.without(BACKUP_FLAGS)  # embedded etcd's settings are translated, or backups are off
+        wanted = wanted.without(*BACKUP_FLAGS)  # embedded etcd's settings are translated, or backups are off
     is_elsewhere = normpath(own.value("snapshot-dir")) not in (".", normpath(offered.value("snapshot-dir")))
     if is_elsewhere or settings.values.decides_archive:
-        wanted = wanted.without("snapshot-changes|snapshot-history")
+        wanted = wanted.without(*ARCHIVE_FLAGS)
     if own.value("auto-compaction-mode") not in ("", offered.value("auto-compaction-mode") or "periodic"):
         wanted = wanted.without("auto-compaction-retention")  # the mode is its unit
     if own.only("auto-compaction-retention"):
         wanted = wanted.without("auto-compaction-mode")
-    return Flags(tuple(word for word in wanted if word not in own))
+    return Flags(word for word in wanted if word not in own)
 
 
 def _obstacle(facts: Facts, offer: Offer, word: str) -> str:
@@ -134,15 +135,16 @@ def _public_variables(facts: Facts) -> dict[str, str]:
 
 def omission_warnings(facts: Facts) -> Iterator[str]:
     """Yield warnings for the offered flags that the machine could not take, with the commands that add them."""
-    reasons, omitted = facts.inheritance.omitted, Flags(tuple(facts.inheritance.omitted))
-    for group in filter(None, (omitted.only(BACKUP_FLAGS), *(Flags((one,)) for one in omitted.without(BACKUP_FLAGS)))):
+    reasons, omitted = facts.inheritance.omitted, Flags(facts.inheritance.omitted)
+    singles = (Flags((one,)) for one in omitted.without(*BACKUP_FLAGS))
+    for group in filter(None, (omitted.only(*BACKUP_FLAGS), *singles)):
         words = [f"dqlite-py service set{facts.settings.layout.option}", shlex.join(group)]
-        if group.only(DESTINATION_FLAGS):
-            policy = _offered(facts).only(_RETENTION)
+        if group.only(*DESTINATION_FLAGS):
+            policy = _offered(facts).only(*RETENTION_FLAGS)
             words += [shlex.quote(word) for word in policy if word not in group]
             words += [
                 f"--unset={name}"
-                for name in map(name_of, facts.settings.saved.only(_RETENTION))
+                for name in map(name_of, facts.settings.saved.only(*RETENTION_FLAGS))
                 if not policy.only(name)
             ]
         if any(map(is_bucket, group)) and facts.cluster.offer:

@@ -103,11 +103,11 @@ def _read_service(settings: Settings, saved: Flags) -> Service:
     peer_urls = _unless_damaged("list of peers", membership.other_peer_urls, settings) if records_peers else None
     record = read_record(layout.record_file)
     # If the record lacks this field, only the saved flags name the backup.
-    restored = Flags(tuple(record.get("restored") or read_text(layout.flags_file).splitlines())).only(SOURCE_FLAGS)
+    restored = Flags(record.get("restored") or read_text(layout.flags_file).splitlines()).only(*SOURCE_FLAGS)
     return Service(
         saved=saved,
         has_unit=layout.unit_file.exists(),
-        unit_flags=installed.installed_command(layout)[1] or Flags(tuple(record.get("following", ()))),
+        unit_flags=installed.installed_command(layout)[1] or Flags(record.get("following", ())),
         restored=restored,
         own_k3s_names=tuple(record.get("k3s_settings", ())),
         cluster_id=cluster_id or 0,

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from dqlite_py.cli.installer.flags import RESTORE_FLAGS, Flags, name_of, read_flags
+from dqlite_py.cli.installer.flags import RESTORE_FLAGS, Flags, name_of, read_flags, value_of
 from dqlite_py.cli.installer.layout import Layout, Program, has_systemd, read_record
 from dqlite_py.cli.installer.membership import Identity, other_peer_urls, read_identity
 from dqlite_py.cli.installer.settings import PREFIXES, Settings, read_variables, resolve
@@ -27,7 +27,7 @@ from dqlite_py.config.sources import find_config_file
 from dqlite_py.errors import StartRefused
 from dqlite_py.text_files import read_text
 
-ONE_TIME_FLAGS: Final = f"{RESTORE_FLAGS}|force-new-cluster"  # a unit may still have them from an earlier start
+ONE_TIME_FLAGS: Final = (*RESTORE_FLAGS, "force-new-cluster")  # a unit may have them from an earlier start
 PROXY_CACHE_FILE: Final = "proxy.json"  # in the service's working directory
 
 
@@ -66,7 +66,7 @@ def unit_settings(layout: Layout, unit: SystemdUnit) -> Settings:
     saved, path = readable_flags(layout), config_file_of(unit)
     given = saved.without("config-file").plus([f"--config-file={path}"] if path else [])
     settings = replace(resolve(layout, given, installed_address(layout)), saved=saved, config_file=path)
-    flags = settings.flags if path else Flags(tuple(unit.flags))
+    flags = settings.flags if path else Flags(unit.flags)
     return _after_move(_effective(settings, flags, unit.environment, unit.working_directory))
 
 
@@ -74,10 +74,10 @@ def _effective(settings: Settings, flags: Flags, environment: Mapping[str, str],
     """Return settings whose flags have each value that the server uses, once, and whose variables have none."""
     words = {name_of(word): word for word in replace(settings, flags=flags, variables=environment).configured}
     for name in ("data-dir", "snapshot-dir", "snapshot-mirror"):
-        if (place := words.get(name, "").partition("=")[2]) and "://" not in place:
+        if (place := value_of(words.get(name, ""))) and "://" not in place:
             words[name] = f"--{name}={Path(directory, place)}"
     others = {key: value for key, value in environment.items() if not key.startswith(PREFIXES)}
-    return replace(settings, flags=Flags(tuple(words.values())), variables=others)
+    return replace(settings, flags=Flags(words.values()), variables=others)
 
 
 def _after_move(settings: Settings) -> Settings:
@@ -94,13 +94,13 @@ def _after_move(settings: Settings) -> Settings:
 
 def config_file_of(unit: SystemdUnit) -> str:
     """Return the absolute path of the configuration file that the unit's server reads, or ""."""
-    path = find_config_file(Flags(tuple(unit.flags)).value("config-file"), unit.environment)
+    path = find_config_file(Flags(unit.flags).value("config-file"), unit.environment)
     return os.path.join(unit.working_directory, path) if path else ""
 
 
 def lasting_flags(unit: SystemdUnit) -> Flags:
     """Return the unit's flags without those of a first start or an earlier recovery."""
-    return Flags(tuple(unit.flags)).without(ONE_TIME_FLAGS)
+    return Flags(unit.flags).without(*ONE_TIME_FLAGS)
 
 
 def server_config(unit: SystemdUnit, flags: Iterable[str]) -> ServerConfig:
@@ -111,7 +111,7 @@ def server_config(unit: SystemdUnit, flags: Iterable[str]) -> ServerConfig:
     from dqlite_py.config.settings_file import read_config_file  # it needs PyYAML
 
     os.chdir(unit.working_directory)
-    given, path = Flags(tuple(flags)).as_mapping(), config_file_of(unit)
+    given, path = Flags(flags).as_mapping(), config_file_of(unit)
     return load(given, unit.environment, read_config_file(path) if path else {})
 
 
@@ -165,7 +165,7 @@ def saved_flags(layout: Layout) -> Flags:
     """Return the saved flags. Those of a one-time restore are kept only until the member has data."""
     saved = read_flags(layout.flags_file)
     is_restored = has_member_data(str(layout.data)) and not saved.is_on("auto-restore")
-    return saved.without(RESTORE_FLAGS) if is_restored else saved
+    return saved.without(*RESTORE_FLAGS) if is_restored else saved
 
 
 def readable_flags(layout: Layout) -> Flags:
@@ -182,16 +182,17 @@ def installed_command(layout: Layout) -> tuple[Program | None, Flags]:
     words = parse_exec_start(read_text(layout.unit_file), read_variables(layout))
     if words[1:2] != ["server"]:  # it is missing or was edited, and the next installation replaces it
         return None, Flags()
-    return Program(Path(words[0]).parent.parent), Flags(tuple(words[2:]))
+    return Program(Path(words[0]).parent.parent), Flags(words[2:])
 
 
 def installed_address(layout: Layout, *, with_moves: bool = True) -> str:
     """Return the address that the installer chose, or the one to which the server has moved since; or ""."""
-    flags, given = installed_command(layout)[1], Flags(tuple(read_text(layout.flags_file).splitlines()))
+    flags, given = installed_command(layout)[1], Flags(read_text(layout.flags_file).splitlines())
     moved = followed_address(str(layout.data)) if with_moves and (not flags or flags.is_on("follow-address")) else ""
     names = [name for name in ("advertise-client-urls", "initial-advertise-peer-urls") if not given.only(name)]
     hosts = [urlsplit(url).hostname for name in names for url in flags.items(name)]
     hosts.append(read_record(layout.record_file).get("address"))
-    if not given.only("initial-advertise-peer-urls|initial-cluster|config-file"):  # the record may have no address
+    # The record may have no address.
+    if not given.only("initial-advertise-peer-urls", "initial-cluster", "config-file"):
         hosts += [urlsplit(url).hostname for url in last_peer_urls(str(layout.data))]
     return next(filter(None, (moved, *hosts)), "")

@@ -144,7 +144,7 @@ def _find_obstacle(migration: Migration, facts: Facts, local: K3sFacts) -> str:
             "so it is a separate Kubernetes cluster and cannot join another. Uninstall k3s first, or migrate it "
             "with --cluster-init"
         )
-    if settings.config_file or settings.flags.only("restore|initial-cluster"):
+    if settings.config_file or settings.flags.only("restore", "initial-cluster"):
         return "and a migration cannot be combined with --config-file, --restore or --initial-cluster"
     if migration.source is Datastore.ETCD and local.has_retired_etcd:
         return f"and {migration.retired_etcd} is left from an earlier migration; move it away"

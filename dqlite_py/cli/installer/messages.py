@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
 from collections.abc import Iterator
 from typing import Final
@@ -34,13 +33,13 @@ _FULL_CLUSTER: Final = 3  # the number of members that survives a failure
 def announce(facts: Facts, choices: Choices) -> None:
     """Print the consequences that the operator may not expect."""
     settings, servers = choices.settings, ",".join(choices.settings.values.join_urls)
-    for word in settings.saved.without(f"{CERTIFICATE_FLAGS}|config-file") if settings.config_file else ():
+    for word in settings.saved.without(*CERTIFICATE_FLAGS, "config-file") if settings.config_file else ():
         warn(f"--{name_of(word)} has no effect: the server takes all of its settings from {settings.config_file}")
     for word in facts.service.saved:
-        replacements = settings.saved.only(re.escape(name_of(word)))
+        replacements = settings.saved.only(name_of(word))
         if not replacements:
             say(f"The saved setting {shlex.quote(word)} is removed.")
-        elif word not in replacements.words:
+        elif word not in replacements:
             say(f"The new flags replace the saved setting {shlex.quote(word)} by {shlex.join(replacements)}.")
     kept = [word for word in facts.service.saved if word in settings.saved and word not in facts.request.flags]
     if kept and facts.command is Command.INSTALL and facts.request.flags:

@@ -124,7 +124,7 @@ def _with_recorded_backups(facts: Facts) -> Facts:
 
     with showing_progress("read the backup's settings"):
         continued = continue_backups(facts, read_source(facts))
-    if taken := [word for word in continued.settings.saved.only(BACKUP_FLAGS) if word not in facts.settings.saved]:
+    if taken := [word for word in continued.settings.saved.only(*BACKUP_FLAGS) if word not in facts.settings.saved]:
         say(printable(f"The rebuilt cluster takes these settings from its backup: {shlex.join(taken)}"))
     return continued
 

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from dqlite_py.cli.installer.flags import LISTEN_FLAGS, family
 from dqlite_py.cli.installer.layout import Program
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import warn
@@ -46,10 +47,10 @@ def server_paths(settings: Settings) -> ServerPaths:
     """Return the paths that the server will use. Relative ones start at its working directory."""
     state, flags = settings.layout.state, settings.configured
     backups = [state / place for place in settings.values.destinations if "://" not in place]
-    if not flags.value("snapshot-dir") and flags.values("snapshot-schedule|snapshot-changes"):
+    if not flags.value("snapshot-dir") and flags.values("snapshot-schedule", "snapshot-changes"):
         backups.append(Path(settings.backup_directory))
     files = [name for name in flags.items("log-outputs") if not re.fullmatch("default|stderr|stdout|/dev/.*", name)]
-    files += [url.partition("://")[2] for url in flags.items("listen-[a-z-]+-urls") if url.startswith("unix")]
+    files += [url.partition("://")[2] for url in flags.items(*LISTEN_FLAGS) if url.startswith("unix")]
     outputs = [(state / name).parent for name in files]
     return ServerPaths(state, settings.data_directory, backups, outputs, [state / name for name in _inputs(settings)])
 
@@ -66,20 +67,20 @@ def backup_directories(settings: Settings) -> list[Path]:
 
 def server_inputs(settings: Settings, program: Program) -> list[Path]:
     """Return the program, and the files that the server reads at every start."""
-    once = settings.configured.values("restore|restore-identity")
+    once = settings.configured.values("restore", "restore-identity")
     return [program.prefix, *sorted({settings.layout.state / name for name in _inputs(settings) if name not in once})]
 
 
 def _inputs(settings: Settings) -> list[str]:
     flags, state = settings.configured, settings.layout.state
-    names = [settings.config_file, *flags.values("[a-z-]+-file")]
+    names = [settings.config_file, *flags.values(*family("*-file"))]
     for name in flags.items("sql-extension"):  # as in the server, the suffix is optional
         has_suffix = os.path.isfile(state / name) or not os.path.isfile(state / f"{name}.so")
         names.append(name if has_suffix else f"{name}.so")
     names += [item for item in flags.items("snapshot-recipients") if not re.match("age1|ssh-[a-z0-9]+ |none$", item)]
     names += [item.partition("=")[2] for item in flags.items("auth-token") if re.match("(pub|priv)-key=", item)]
     if not settings.has_data or settings.values.restores_automatically:
-        names += [place for place in flags.values("restore|restore-identity") if "://" not in place]
+        names += [place for place in flags.values("restore", "restore-identity") if "://" not in place]
     names += [value for key, value in settings.variables.items() if re.fullmatch("AWS_([A-Z_]+_FILE|CA_BUNDLE)", key)]
     return [name for name in names if name]
 

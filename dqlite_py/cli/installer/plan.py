@@ -82,7 +82,7 @@ def completion(facts: Facts, choices: Choices, k3s_choices: K3sChoices | None) -
             "exclude-addresses"
         ):
             if not final.values.restores_automatically:
-                final = replace(final, flags=final.flags.without(RESTORE_FLAGS))
+                final = replace(final, flags=final.flags.without(*RESTORE_FLAGS))
             steps += _service_steps(facts, final, choices.activation)  # the virtual IP came from restored data
         steps += k3s_setup.start(facts, k3s, settings, k3s_choices)
     elif k3s and k3s.program and k3s.uses(layout, [settings.client_url]):
@@ -145,9 +145,9 @@ def _is_untested(facts: Facts, settings: Settings) -> bool:
 
 def _activation(facts: Facts, choices: Choices) -> Iterator[Step]:
     settings, layout, program = choices.settings, choices.settings.layout, facts.program
-    following_flags = settings.command_line.only(FOLLOWING_FLAGS).words
-    restored = facts.service.restored if facts.service.has_data else settings.saved.only(SOURCE_FLAGS)
-    lists = {"restored": restored.words, "k3s_settings": own_k3s_names(facts)}
+    following_flags = settings.command_line.only(*FOLLOWING_FLAGS)
+    restored = facts.service.restored if facts.service.has_data else settings.saved.only(*SOURCE_FLAGS)
+    lists = {"restored": restored, "k3s_settings": own_k3s_names(facts)}
     yield write(layout.record_file, layout.record(settings.port, settings.address, following_flags, **lists))
     yield write(layout.flags_file, settings.saved.as_text())
     yield write(layout.defaults_file, units.defaults_script(settings))

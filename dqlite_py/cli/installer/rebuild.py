@@ -23,7 +23,7 @@ from dqlite_py.cli.installer.backup_continuation import BackupSource
 from dqlite_py.cli.installer.choices import choose
 from dqlite_py.cli.installer.credentials import split_token
 from dqlite_py.cli.installer.facts import Cluster, Facts
-from dqlite_py.cli.installer.flags import Flags
+from dqlite_py.cli.installer.flags import Flags, family
 from dqlite_py.cli.installer.k3s.configuration import K3s, is_true
 from dqlite_py.cli.installer.k3s.release import NODES_PREFIX, SERVER_LABEL, release_of_servers
 from dqlite_py.cli.installer.k3s.shared_settings import K3sState
@@ -96,7 +96,7 @@ def _read_origin(path: str, identities: AgeIdentities, scratch: str) -> Snapshot
 def _open_source(facts: Facts) -> RestoreSource | None:
     """Return the source as the server will interpret it; None for the file of another datastore."""
     settings = (choices := choose(facts)).settings
-    given = settings.configured.only("restore(-[a-z]+)?|data-dir|snapshot-dir")
+    given = settings.configured.only(*family("restore*"), "data-dir", "snapshot-dir")
     flags = given.as_mapping() | {"data-dir": str(settings.data_directory)}
     for name in ("restore", "restore-identity"):  # a configuration file may have relative paths
         if flags.get(name) and os.path.exists(path := settings.layout.state / flags[name]):

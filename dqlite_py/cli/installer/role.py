@@ -16,8 +16,8 @@ from dqlite_py.cli.service_unit import SystemdUnit, systemctl
 from dqlite_py.cli.unit_syntax import find_commands
 from dqlite_py.text_files import read_text
 
-_AUTOMATIC: Final = "auto-restore|auto-rejoin"  # the server refuses these beside --server
-_ROLE: Final = f"cluster-init|server|{_AUTOMATIC}|{ONE_TIME_FLAGS}"
+_AUTOMATIC: Final = ("auto-restore", "auto-rejoin")  # the server refuses these beside --server
+_ROLE: Final = ("cluster-init", "server", *_AUTOMATIC, *ONE_TIME_FLAGS)
 
 
 def has_generated_command(layout: Layout, unit: SystemdUnit) -> bool:
@@ -29,7 +29,7 @@ def has_generated_command(layout: Layout, unit: SystemdUnit) -> bool:
 
 def joining_flags(layout: Layout, unit: SystemdUnit, server: str) -> Flags:
     """Return the flags that take effect after ``make_joiner``."""
-    return Flags(tuple(unit.flags)).without(_ROLE).plus(_new_flags(layout, unit, server))
+    return Flags(unit.flags).without(*_ROLE).plus(_new_flags(layout, unit, server))
 
 
 def make_joiner(layout: Layout, unit: SystemdUnit, server: str) -> None:
@@ -38,10 +38,10 @@ def make_joiner(layout: Layout, unit: SystemdUnit, server: str) -> None:
     The unit must have a generated command. The call can be repeated after an interruption. Raises StartRefused.
     """
     saved, new = read_flags(layout.flags_file), _new_flags(layout, unit, server)
-    for word in saved.only(_AUTOMATIC):
+    for word in saved.only(*_AUTOMATIC):
         warn(f"--server replaces the saved setting {word}")
     steps = [
-        _rewrite(layout.flags_file, new.only("server").plus(saved.without(_ROLE)).as_text()),
+        _rewrite(layout.flags_file, new.only("server").plus(saved.without(*_ROLE)).as_text()),
         _rewrite(unit.path, with_flags(read_text(unit.path), _ROLE, new)),
         run("systemctl", "daemon-reload"),
     ]
@@ -50,7 +50,7 @@ def make_joiner(layout: Layout, unit: SystemdUnit, server: str) -> None:
 
 def _new_flags(layout: Layout, unit: SystemdUnit, server: str) -> Flags:
     """A default name becomes the present host name, because a clone has that of its original."""
-    is_chosen = read_flags(layout.flags_file).only("name|initial-cluster") or not Flags(tuple(unit.flags)).only("name")
+    is_chosen = read_flags(layout.flags_file).only("name", "initial-cluster") or not Flags(unit.flags).only("name")
     return Flags((f"--server={server}",)).plus([] if is_chosen else [f"--name={socket.gethostname()}"])
 
 

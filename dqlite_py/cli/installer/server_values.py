@@ -47,10 +47,10 @@ def interpret(flags: Flags, variables: tuple[tuple[str, str], ...] = ()) -> Serv
     given, is_switch = dict[str, str](), commands_flags()
     for word in flags:
         with suppress(WrongFlag):  # ``settings.validate`` reports it
-            given |= Flags(tuple(as_options([word], is_switch))).as_mapping()
+            given |= Flags(as_options([word], is_switch)).as_mapping()
     sources = SettingSources(given, dict(variables), {})
     texts = {name: str(one.value) for name in flag_names() if name != "token" and (one := sources.find(name))}
-    found = Flags(tuple(f"--{name}={text}" for name, text in texts.items()))
+    found = Flags(f"--{name}={text}" for name, text in texts.items())
     return ServerValues(
         flags=found,
         name=texts.get("name", ""),
@@ -64,6 +64,6 @@ def interpret(flags: Flags, variables: tuple[tuple[str, str], ...] = ()) -> Serv
         restores_automatically=found.is_on("auto-restore"),
         schedule=texts.get("snapshot-schedule"),
         decides_archive="snapshot-history" in texts or "snapshot-changes" in texts,
-        destinations=tuple(found.values("snapshot-dir|snapshot-mirror")),
+        destinations=tuple(found.values("snapshot-dir", "snapshot-mirror")),
         buckets=tuple(filter(is_bucket, found)),
     )

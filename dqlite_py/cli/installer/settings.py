@@ -52,7 +52,7 @@ class Settings:
 
     @property
     def configured(self) -> Flags:
-        """The same settings as flags, for code that selects a family of them by a pattern."""
+        """The same settings as flags, for code that selects a family of them."""
         return self.values.flags
 
     @property
@@ -95,7 +95,8 @@ class Settings:
     @property
     def has_plaintext_peers(self) -> bool:
         """Whether the traffic between members is not encrypted."""
-        return any("http://" in urls.lower() for urls in self.configured.values("[a-z-]+-peer-urls|initial-cluster"))
+        lists = self.configured.values("listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster")
+        return any("http://" in urls.lower() for urls in lists)
 
     @property
     def client_url(self) -> str:
@@ -131,7 +132,7 @@ def resolve(layout: Layout, saved: Flags, address: str = "") -> Settings:
     """
     variables = read_variables(layout)
     config_file = find_config_file(saved.value("config-file"), variables)
-    flags = _read_config_file(config_file) if config_file else saved.without(CERTIFICATE_FLAGS)
+    flags = _read_config_file(config_file) if config_file else saved.without(*CERTIFICATE_FLAGS)
     settings = Settings(layout, saved, flags, variables, config_file, port=_choose_port(layout, flags))
     settings = replace(settings, signs_certificates=_signs_certificates(settings), host_name=socket.gethostname())
     return revised(settings, saved, saved.value("address") or address)
@@ -142,7 +143,7 @@ def revised(settings: Settings, saved: Flags, address: str, unsaved: Sequence[st
     settings = replace(settings, saved=saved, address=address)
     if settings.config_file:
         return settings
-    own = saved.without(CERTIFICATE_FLAGS).with_defaults(*unsaved)
+    own = saved.without(*CERTIFICATE_FLAGS).with_defaults(*unsaved)
     return replace(settings, flags=_with_defaults(replace(settings, flags=own)))
 
 
@@ -162,13 +163,13 @@ def validate(settings: Settings) -> None:
     if settings.config_file:
         return
     try:
-        options = as_options(settings.flags.without("token-file").words, commands_flags())
+        options = as_options(settings.flags.without("token-file"), commands_flags())
     except WrongFlag as error:
         raise StartRefused(reason=str(error)) from None
     # Before the program is installed, the packages that check some values are missing. A later
     # step runs the server's own check.
     with suppress(ImportError):
-        values = Flags(tuple(options)).as_mapping()
+        values = Flags(options).as_mapping()
         load(values, settings.variables, {}, checks_data_dir=os.geteuid() == 0)  # a dry run needs no root
 
 
@@ -179,12 +180,12 @@ def _read_config_file(path: str) -> Flags:
 
     words = []
     for name, value in read_config_file(path).items():
-        is_decision = value is not None and re.fullmatch(BACKUP_FLAGS, name)  # an empty value or 0 turns it off
+        is_decision = value is not None and name in BACKUP_FLAGS  # an empty value or 0 turns it off
         if name != "token" and (is_decision or value not in (None, False, "")):
             text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
             separator = "," if name == "snapshot-recipients" else " "  # it takes one item per line too
             words.append(f"--{name}={separator.join(text.splitlines())}")
-    return Flags(tuple(words))
+    return Flags(words)
 
 
 def _choose_port(layout: Layout, flags: Flags) -> int:
@@ -204,13 +205,13 @@ def _ports(flags: Flags, name: str) -> list[int]:
 
 
 def _is_plaintext(flags: Flags) -> bool:
-    return any(url.startswith("http:") for url in flags.values("server|listen-client-urls"))
+    return any(url.startswith("http:") for url in flags.values("server", "listen-client-urls"))
 
 
 def _signs_certificates(settings: Settings) -> bool:
     flags, directory = settings.flags, settings.layout.settings_directory
     if not settings.config_file:
-        return not _is_plaintext(flags) and not flags.only("cert-file|auto-tls")
+        return not _is_plaintext(flags) and not flags.only("cert-file", "auto-tls")
     if flags.value("cert-file") != str(directory / "server.crt") or not settings.uses_token_file:
         return False
     # Certificates that the operator put there are not replaced.
@@ -221,7 +222,7 @@ def _signs_certificates(settings: Settings) -> bool:
 def _with_defaults(settings: Settings) -> Flags:
     flags, layout = settings.flags, settings.layout
     client = "http" if _is_plaintext(flags) else "https"
-    peer = "https" if flags.only("peer-cert-file|peer-auto-tls") else client
+    peer = "https" if flags.only("peer-cert-file", "peer-auto-tls") else client
     everywhere = "[::]" if ":" in settings.address else "0.0.0.0"  # noqa: S104
     client_port, peer_port = settings.port, settings.port + 1
     defaults = [f"--name={settings.host_name}"]

@@ -6,13 +6,13 @@ import os
 import pwd
 import re
 import shlex
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Final
 
 from dqlite_py.cli.go_flags import commands_flags
 from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE
-from dqlite_py.cli.installer.flags import Flags, name_of
+from dqlite_py.cli.installer.flags import LISTEN_FLAGS, Flags, name_of
 from dqlite_py.cli.installer.installed import PROXY_CACHE_FILE
 from dqlite_py.cli.installer.k3s.configuration import K3S_UNIT, unit_drop_in
 from dqlite_py.cli.installer.layout import ADDRESS_UNIT, PROXY_PORT, Layout, Program
@@ -87,7 +87,7 @@ def command_line(settings: Settings, program: Program) -> str:
     return _NEXT_LINE.join([f"{unit_word(program.command)} server", *map(unit_argument, settings.command_line)])
 
 
-def with_flags(unit_text: str, removed: str, new: Flags) -> str:
+def with_flags(unit_text: str, removed: Collection[str], new: Flags) -> str:
     """Return the server's unit without the flags whose names match ``removed``, and with the flags ``new``.
 
     A new flag takes the place of a remaining one with its name, or else comes first. All other flags
@@ -102,7 +102,7 @@ def with_flags(unit_text: str, removed: str, new: Flags) -> str:
     for word in rest:
         name, equals, _ = unquoted(word).lstrip("-").partition("=")
         text = word if equals or commands_flags().get(name, True) else f"{word} {next(rest, '')}"
-        if not re.fullmatch(removed, name):
+        if name not in removed:
             kept.append((name, replacements.get(name, text)))
     first = [text for name, text in replacements.items() if name not in dict(kept)]
     lines = [" ".join(words[:start]), *first, *(text for _, text in kept)]
@@ -263,7 +263,7 @@ def _is_new_or_owned(path: Path, user: str) -> bool:
 
 
 def _capabilities(settings: Settings) -> list[str]:
-    ports = (re.search(r":(\d+)/?$", url) for url in settings.configured.items("listen-[a-z-]+-urls"))
+    ports = (re.search(r":(\d+)/?$", url) for url in settings.configured.items(*LISTEN_FLAGS))
     if any(port and 0 < int(port[1]) < _FIRST_UNPRIVILEGED_PORT for port in ports):
         return ["CapabilityBoundingSet=CAP_NET_BIND_SERVICE", "AmbientCapabilities=CAP_NET_BIND_SERVICE"]
     return ["CapabilityBoundingSet="]

@@ -53,7 +53,7 @@ class InstalledMachine:
         self.holds = Holds(layout)
         self.k3s = _own_k3s(layout, config)
         self._timeout_s = timeout_s
-        given = Flags(tuple(flags))
+        given = Flags(flags)
         self._ignored = given.items("cluster-reset-ignore")
         self.replaced_ids = parse_hex_ids("replace", given.value("cluster-reset-replace"))
         self._conditions: set[str] = set()

@@ -39,7 +39,7 @@ _BUCKET_NAMES: Final = ("etcd-s3", "etcd-s3-bucket", "etcd-s3-folder", "etcd-s3-
 _NEEDLESS: Final = "etcd-snapshot-(name|compress|reconcile-interval)|etcd-s3-(timeout|insecure|proxy)"
 # For a backup setting without a translation: the flags that replace it, and an example. The first match applies.
 _REPLACEMENTS: Final = {
-    "etcd-(snapshot|s3)-retention": ("snapshot-(retention|max-age)", "--snapshot-retention COUNT"),
+    "etcd-(snapshot|s3)-retention": ("snapshot-retention snapshot-max-age", "--snapshot-retention COUNT"),
     "etcd-snapshot-dir": (
         "snapshot-dir",
         "--snapshot-dir DIR, outside k3s's directories and open to the user dqlite-py",
@@ -103,7 +103,7 @@ def translate(k3s: K3s, files: EtcdFiles, settings: Settings) -> Translation:
     if settings.values.buckets:
         wanted[_BUCKET_NAMES] = settings.values.buckets[0]
     flags = given.with_defaults(*dict.fromkeys(wanted.values()))
-    results = {names: shlex.quote(flags.only(name_of(word)).words[-1]) for names, word in wanted.items()}
+    results = {names: shlex.quote(flags.only(name_of(word))[-1]) for names, word in wanted.items()}
     variables: dict[str, str] = {}
     if _bucket_flag(flags).partition("//")[2].partition("/")[0] == (k3s.value("etcd-s3-bucket") or None):
         for names, key, value in _variables(k3s, files, layout):
@@ -122,7 +122,7 @@ def translate(k3s: K3s, files: EtcdFiles, settings: Settings) -> Translation:
     _require_replacements([name for name in lost if not (settings.values.buckets and "-s3" in name)], settings.saved)
     warnings = [f"these settings of k3s stop working; see docs/flags.md: {', '.join(lost)}"] if lost else []
     s3_ca = files.s3_ca if "AWS_CA_BUNDLE" in variables else ""
-    return Translation(flags.words[len(given.words) :], variables, s3_ca, tuple(notes), tuple(warnings))
+    return Translation(flags[len(given) :], variables, s3_ca, tuple(notes), tuple(warnings))
 
 
 def _is_needless(k3s: K3s, name: str) -> bool:
@@ -135,7 +135,7 @@ def _require_replacements(lost: Sequence[str], own: Flags) -> None:
     missing: dict[str, list[str]] = {}
     for name in lost:
         flags, example = next((one for names, one in _REPLACEMENTS.items() if re.fullmatch(names, name)), ("", ""))
-        if flags and not own.only(flags):
+        if flags and not own.only(*flags.split()):
             missing.setdefault(example, []).append(name)
     if advice := [f"For {', '.join(names)}, add {example}" for example, names in missing.items()]:
         raise StartRefused(
