@@ -11,9 +11,9 @@ import sys
 import traceback
 from typing import TYPE_CHECKING, Final
 
-from dqlite_py.cli.secret_arguments import mask_passwords
 from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, DqliteError, InvalidSetting, InvariantBroken
 from dqlite_py.system.escaping import escape_controls
+from dqlite_py.system.secret_arguments import mask_passwords
 
 if TYPE_CHECKING:
     import asyncio

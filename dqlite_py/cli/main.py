@@ -11,9 +11,9 @@ import sys
 from collections.abc import Sequence
 
 from dqlite_py.cli.failures import EXIT_FAILURE, print_error, report_failure
-from dqlite_py.cli.secret_arguments import hide_secrets_from_process_list
 from dqlite_py.cli.startup import COMPLETION_ENV_VARIABLE, relaxed_gc
 from dqlite_py.errors import DqliteError
+from dqlite_py.system.secret_arguments import hide_secrets_from_process_list
 
 STDOUT = 1
 OUTPUT_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EIO}

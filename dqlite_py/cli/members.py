@@ -20,7 +20,7 @@ from dqlite_py.cli.member_compare import compare_command
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import UnknownMember, call_on_new_connection, fetch_members, find_member, names_member
 from dqlite_py.cli.suggestions import SuggestingGroup
-from dqlite_py.cli.survey import survey_cluster
+from dqlite_py.cli.survey import membership_role, survey_cluster
 from dqlite_py.config.settings import DEFAULT_LEADER_PRIORITY
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, max_commit_index, member_name
@@ -173,15 +173,6 @@ def promote_command(member: str, endpoints: str, tls: ClientTlsOptions, output: 
     response = call_on_new_connection(target, rpc_pb2.MemberPromoteRequest(ID=entry.ID))
     tolerance = describe_fault_tolerance(response.members)
     _print(response.members, output, f"Promoted {_name(entry)} to a voter. {tolerance}")
-
-
-def membership_role(member: rpc_pb2.Member) -> str:
-    """Return a member's role in the cluster's membership: ``voter``, ``learner`` or ``witness``.
-
-    A witness votes but stores no databases. The leader counts as a voter, because etcd's member
-    list does not identify it.
-    """
-    return "learner" if member.isLearner else "witness" if member.isWitness else "voter"
 
 
 def member_row(member: rpc_pb2.Member) -> dict[str, Any]:

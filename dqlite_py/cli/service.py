@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 
-import dqlite_py
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.failures import EXIT_FAILURE, describe_failure, print_error
 from dqlite_py.cli.go_flags import WrongFlag
@@ -25,7 +24,8 @@ from dqlite_py.cli.installer.arguments import (
 )
 from dqlite_py.cli.installer.installed import installed_settings, is_installed
 from dqlite_py.cli.installer.k3s_token import join_token
-from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Layout, Program, known_services, require_root
+from dqlite_py.cli.installer.layout import Layout, Program, known_services, require_root
+from dqlite_py.cli.installer.program import program_to_install, program_to_upgrade_to
 from dqlite_py.cli.installer.steps import warn
 from dqlite_py.cli.recovery.unfinished import unfinished_recoveries
 from dqlite_py.cli.snapshot_options import SourceCommand, recovery_target_options
@@ -34,11 +34,6 @@ from dqlite_py.config import parsing
 from dqlite_py.errors import DqliteError, InvalidSetting
 from dqlite_py.system.escaping import printable
 from dqlite_py.text_files import read_text
-
-# install.sh is at the root of a checkout, or inside the installed package.
-_PACKAGE = Path(dqlite_py.__file__).parent
-_CHECKOUT_SCRIPT = _PACKAGE.parent / "install.sh"
-_INSTALLED_SCRIPT = _PACKAGE / "install.sh"
 
 # Subcommands that users may expect here, and the commands that provide them.
 _EXTERNAL_COMMANDS = {
@@ -110,13 +105,9 @@ def install(words: tuple[str, ...]) -> None:
     request = _parse(parse_install, words)
     if request.wants_help:
         click.echo(USAGE.format(me=command_name(os.environ)))
-    elif not os.environ.get("INSTALL_DQLITE_PY_PROGRAM") and (request.source or _is_development_checkout()):
-        script = _CHECKOUT_SCRIPT if _CHECKOUT_SCRIPT.exists() else _INSTALLED_SCRIPT
-        environment = {"INSTALL_DQLITE_PY_AS": command_name(os.environ), **os.environ}
-        os.execvpe("sh", ["sh", str(script), *words], environment)  # noqa: S606, S607
     else:
         try:
-            operations.install(request, _own_program())
+            operations.install(request, program_to_install(request, words))
         except InvalidSetting as error:  # this command exits with 1 for an invalid value, as install.sh does
             raise click.ClickException(describe_failure(error)) from None
 
@@ -155,10 +146,10 @@ def upgrade(layout: Layout, every: bool, **options: bool) -> int:
     packages run this command with --all after their installation.
     """
     layouts = list(filter(is_installed, _all_services(layout))) if every else [layout]
-    is_temporary = Program(Path(sys.prefix)).is_bundle and bool(os.environ.get("INSTALL_DQLITE_PY_SOURCE"))
-    if layouts and (is_temporary or _is_development_checkout()):
-        raise click.ClickException("this program is not installed yet; run `service install` without flags instead")
-    return _for_each(layouts, lambda one: operations.upgrade(one, _own_program(), **options))
+    if not layouts:
+        return 0
+    program = program_to_upgrade_to()
+    return _for_each(layouts, lambda one: operations.upgrade(one, program, **options))
 
 
 @command.command()
@@ -213,20 +204,6 @@ def _parse(parse: Callable[[Sequence[str], Mapping[str, str]], Request], words: 
         return parse(words, os.environ)
     except WrongFlag as error:
         raise click.UsageError(str(error)) from None
-
-
-def _is_development_checkout() -> bool:
-    return _CHECKOUT_SCRIPT.exists() and Path(sys.prefix) != SCRIPT_PREFIX
-
-
-def _own_program() -> Program:
-    program = Program(Path(os.path.abspath(os.environ.get("INSTALL_DQLITE_PY_PROGRAM") or sys.prefix)))
-    if str(program.prefix) == sys.base_prefix and not program.is_bundle:
-        raise click.ClickException(
-            "the service needs its own virtual environment; create one with `python3 -m venv "
-            "/opt/dqlite-py`, and install dqlite_py with /opt/dqlite-py/bin/pip"
-        )
-    return program
 
 
 def _all_services(layout: Layout) -> list[Layout]:

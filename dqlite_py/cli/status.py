@@ -12,15 +12,14 @@ from typing import Any, Final
 import click
 
 from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
-from dqlite_py.cli.k3s_findings import local_k3s_findings
-from dqlite_py.cli.members import membership_role
+from dqlite_py.cli.installer.k3s_findings import local_k3s_findings
+from dqlite_py.cli.installer.virtual_ip_status import find_holders
 from dqlite_py.cli.output import print_rows, print_table
+from dqlite_py.cli.recovery.stopped_services import with_local_causes
 from dqlite_py.cli.recovery.unfinished import unfinished_recoveries
-from dqlite_py.cli.stopped_services import with_local_causes
 from dqlite_py.cli.suggestions import SuggestingCommand
-from dqlite_py.cli.survey import refresh_survey, survey_cluster
+from dqlite_py.cli.survey import membership_role, refresh_survey, survey_cluster
 from dqlite_py.cli.usage_scan import describe_largest_consumer
-from dqlite_py.cli.virtual_ip_status import find_holders
 from dqlite_py.cli.webhook import webhook_row
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_ca_name
 from dqlite_py.pb import admin_pb2, rpc_pb2
@@ -67,7 +66,9 @@ def command(cluster: bool, ok_to_stop: bool, endpoints: str, tls: ClientTlsOptio
     targets = parse_endpoints(endpoints, tls)
     first = with_local_causes(survey_cluster(targets, tls, all_members=cluster, checks_backups=not ok_to_stop))
     if cluster and not first.reports:
-        from dqlite_py.cli.known_members import with_known_members  # a running service does not need this module
+        from dqlite_py.cli.installer.known_members import (
+            with_known_members,
+        )  # a running service does not need this module
 
         first = with_known_members(first, tls)
     refresh = partial(refresh_survey, tls=tls, all_members=cluster)
@@ -100,7 +101,9 @@ def command(cluster: bool, ok_to_stop: bool, endpoints: str, tls: ClientTlsOptio
 
 def _check_stop(first: ClusterView, refresh: Callable[[ClusterView], ClusterView], output: str) -> int:
     """Print the result of ``--ok-to-stop``, and return the exit code."""
-    from dqlite_py.cli.known_members import own_member_id  # other forms of the command may not need this module
+    from dqlite_py.cli.installer.known_members import (
+        own_member_id,
+    )  # other forms of the command may not need this module
     from dqlite_py.system.k3s_runs import read_fault
 
     view, obstacles = _poll_until_stable(first, refresh, partial(obstacles_to_stopping, stop=Stop()))

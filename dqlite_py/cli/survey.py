@@ -189,3 +189,12 @@ def _members(server: ServerConnection) -> tuple[rpc_pb2.Member, ...]:
         return tuple(server.call(rpc_pb2.MemberListRequest(linearizable=False)).members)
     except ServerCallFailed:
         return ()
+
+
+def membership_role(member: rpc_pb2.Member) -> str:
+    """Return a member's role in the cluster's membership: ``voter``, ``learner`` or ``witness``.
+
+    A witness votes but stores no databases. The leader counts as a voter, because etcd's member
+    list does not identify it.
+    """
+    return "learner" if member.isLearner else "witness" if member.isWitness else "voter"

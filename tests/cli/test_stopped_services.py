@@ -65,7 +65,7 @@ def test_status_quotes_the_error_with_which_the_service_has_exited(
 ) -> None:
     monkeypatch.setattr("dqlite_py.cli.installer.layout._ETC", tmp_path)
     monkeypatch.setattr(Layout, "state", tmp_path)
-    monkeypatch.setattr("dqlite_py.cli.stopped_services.systemctl", Mock(return_value=f"{status}\n"))
+    monkeypatch.setattr("dqlite_py.cli.recovery.stopped_services.systemctl", Mock(return_value=f"{status}\n"))
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{unused.getsockname()[1]}"

@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.cli.installer.keepalived import DEVICE, configuration, link_of
 from dqlite_py.cli.installer.link_probes import vrrp_channel
 from dqlite_py.cli.installer.virtual_ip import check_virtual_ip
-from dqlite_py.cli.virtual_ip_status import Holders
+from dqlite_py.cli.installer.virtual_ip_status import Holders
 from dqlite_py.errors import StartRefused
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport

@@ -32,8 +32,8 @@ from dqlite_py.cli.installer.dependencies import (
 from dqlite_py.cli.installer.layout import SCRIPT_PREFIX, Program, require_root
 from dqlite_py.cli.installer.report import output_on_standard_error
 from dqlite_py.cli.installer.steps import Step, carry_out, execute, remove, run, say
-from dqlite_py.cli.secret_arguments import hide_secrets_from_process_list
 from dqlite_py.errors import DqliteError, StartRefused
+from dqlite_py.system.secret_arguments import hide_secrets_from_process_list
 
 
 def main(arguments: Sequence[str]) -> str | None:

@@ -99,7 +99,8 @@ def _own_service() -> Settings | None:
     return settings if settings and settings.has_data else None
 
 
-def _main(address: str, interface: str, api_url: str, k3s_server_directory: str) -> None:
+def main(address: str, interface: str, api_url: str, k3s_server_directory: str) -> None:
+    """Print the verdict on the holder of ``address``, and its MAC addresses."""
     signal.alarm(_PROGRAM_TIMEOUT_S)
     settings = _own_service()
     if settings and not read_k3s().uses(settings.layout, [settings.client_url]):
@@ -110,4 +111,4 @@ def _main(address: str, interface: str, api_url: str, k3s_server_directory: str)
 
 
 if __name__ == "__main__":
-    _main(*sys.argv[1:])
+    main(*sys.argv[1:])

@@ -62,8 +62,14 @@ def clear_outdated_addresses(api_url: str, agent_directory: Path) -> None:
             sys.stderr.write(f"dqlite-py: removed the outdated address {', '.join(outdated)} from the node {name}\n")
 
 
-if __name__ == "__main__":
+def main(api_url: str, agent_directory: str) -> str | None:
+    """Clear the outdated addresses of this machine's node; return an error message if that fails."""
     try:
-        clear_outdated_addresses(sys.argv[1], Path(sys.argv[2]))
+        clear_outdated_addresses(api_url, Path(agent_directory))
     except (OSError, HTTPException) as error:
-        sys.exit(f"dqlite-py: cannot check the addresses of this machine's Kubernetes node: {error}")
+        return f"dqlite-py: cannot check the addresses of this machine's Kubernetes node: {error}"
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

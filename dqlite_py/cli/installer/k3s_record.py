@@ -35,7 +35,7 @@ def updated(
     return K3sRuns((unit.get("FragmentPath", ""), drop_in), invocation, restarts, ready_since_s, short_runs)
 
 
-def record(drop_in: str) -> None:
+def main(drop_in: str) -> None:
     """Update the record. Raises OSError."""
     unit, has_new_files = read_properties(_UNIT, _PROPERTIES), start_record.has_new_files(_UNIT)
     runs = updated(read_runs() or K3sRuns(), unit, drop_in, time.monotonic(), has_new_files=has_new_files)
@@ -46,4 +46,4 @@ def record(drop_in: str) -> None:
 
 
 if __name__ == "__main__":
-    record(sys.argv[1])
+    main(*sys.argv[1:])

@@ -149,7 +149,7 @@ def update(facts: Facts, k3s: K3s, settings: Settings, *, may_run: bool) -> Iter
         yield save_token(k3s, layout, secret)
     if facts.host.is_systemd_running:
         yield unit_steps.reload_units(K3S_UNIT)
-        note = partial(k3s_record.record, str(unit_drop_in(layout)))  # k3s may have started without the directives
+        note = partial(k3s_record.main, str(unit_drop_in(layout)))  # k3s may have started without the directives
         yield Step("tell the member whether k3s runs", note, is_change=False)
     if k3s.virtual_ip and facts.host.keepalived:
         if choose_activation(facts) in (Activation.START, Activation.ENABLE):

@@ -233,6 +233,11 @@ def supervise(keepalived: str, address: str, api_url: str, k3s_server_directory:
     return f"the link of {address} has changed"
 
 
-if __name__ == "__main__":
+def main(keepalived: str, address: str, api_url: str, k3s_server_directory: str) -> str:
+    """Supervise keepalived until SIGTERM, or return why the supervision has ended."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    sys.exit(supervise(sys.argv[1], sys.argv[2], sys.argv[3], Path(sys.argv[4])))
+    return supervise(keepalived, address, api_url, Path(k3s_server_directory))
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -18,9 +18,8 @@ from dqlite_py.cli.installer.membership import recorded_dismissal
 from dqlite_py.cli.installer.removal import is_systemd_running
 from dqlite_py.cli.installer.settings import Settings
 from dqlite_py.cli.installer.steps import capture
-from dqlite_py.cli.members import membership_role
 from dqlite_py.cli.rpc import call_first_available, call_once
-from dqlite_py.cli.survey import survey_cluster
+from dqlite_py.cli.survey import membership_role, survey_cluster
 from dqlite_py.cluster import signing
 from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.tokens import ClusterToken

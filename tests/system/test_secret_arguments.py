@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.main import main
-from dqlite_py.cli.secret_arguments import mask_secrets
+from dqlite_py.system.secret_arguments import mask_secrets
 
 SHOW_COMMAND_LINE = """
 import sys
