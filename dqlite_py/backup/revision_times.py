@@ -19,6 +19,13 @@ class TimeBounds(NamedTuple):
     latest_unix_s: float | None
 
 
+class Bound(NamedTuple):
+    """The start or the end of a period: a time, or else a revision."""
+
+    unix_s: float | None = None
+    revision: int = 0
+
+
 class RevisionTimes:
     """A table in a scratch database. A row says that ``first`` to ``last`` were committed at a time.
 
@@ -52,6 +59,10 @@ class RevisionTimes:
         if 0 < first <= revision:
             return TimeBounds(latest, latest)
         return TimeBounds(self._row("last < ? ORDER BY last DESC, first DESC, unix_s DESC", revision)[2], latest)
+
+    def first_revision(self, since: Bound) -> int:
+        """Return the first revision of a period that begins at a bound."""
+        return since.revision if since.unix_s is None else self.first_possibly_since(since.unix_s)
 
     def first_possibly_since(self, unix_s: float) -> int:
         """Return the lowest revision that may have been committed at or after a time.

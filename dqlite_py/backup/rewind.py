@@ -113,7 +113,7 @@ def _plan(location: str, target: RecoveryTarget, identities: AgeIdentities, warn
     if target.timeline is None and not target.own_ids:
         require_no_hidden_cluster(inventory, reader.timeline)
         own = inventory.own_past([reader.timeline.cluster_id]).unreadable
-        if foreign := [one for one in inventory.unreadable if one not in own and not _may_become_readable(one.error)]:
+        if foreign := [one for one in inventory.unreadable if one not in own and not may_become_readable(one.error)]:
             raise _hidden_cluster_error(foreign[0], reader.timeline)
     for unreadable in _relevant_unreadable(inventory, reader.timeline, target):
         warn(unreadable.error.reason)
@@ -144,7 +144,7 @@ def require_no_hidden_cluster(inventory: BackupInventory, timeline: Timeline) ->
         is_old_archive = isinstance(one.error, storage.ObjectArchived) and one.file.unix_s < newest_s
         # A name without a cluster id counts as own, which proves nothing. Any two of these signs are enough.
         signs = is_old_archive + (one in own) + bool(timeline.parent_and_branch_index[0])
-        if signs < 2 and _may_become_readable(one.error):
+        if signs < 2 and may_become_readable(one.error):
             raise _hidden_cluster_error(one, timeline) from one.error
 
 
@@ -252,11 +252,12 @@ def require_only_damage(failures: list[SnapshotRefused]) -> None:
     With a retry or the right key, such a file could still be read, so nobody is advised to give it up.
     """
     for failure in failures:
-        if _may_become_readable(failure):
+        if may_become_readable(failure):
             raise failure
 
 
-def _may_become_readable(failure: SnapshotRefused) -> bool:
+def may_become_readable(failure: SnapshotRefused) -> bool:
+    """Return whether a retry or the right private key may make a file readable."""
     return isinstance(failure, KeyRequired) or storage.is_io_failure(failure)
 
 

@@ -10,9 +10,10 @@ from dqlite_py.backup.encryption import AgeIdentities
 from dqlite_py.backup.restore import RestoreSource
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options
-from dqlite_py.cli.key_restore.options import KeyRestoreOptions, selection_options, validate_selection
+from dqlite_py.cli.key_restore.request import KeyRestoreOptions
 from dqlite_py.cli.service_backups import find_snapshot
 from dqlite_py.cli.snapshot_options import DIRECTORY_OPTION, IDENTITY_OPTION, TIMELINE_OPTION, SourceCommand, warn
+from dqlite_py.cli.undo_options import request_of, selection_options, validate_selection
 
 
 @click.command("history", cls=SourceCommand)
@@ -49,9 +50,10 @@ def history_command(
     """
     # The other snapshot commands do not need these modules.
     from dqlite_py.cli.key_restore.listing import list_history
-    from dqlite_py.cli.key_restore.past import open_past
+    from dqlite_py.cli.undo_output import Terminal, print_history_json, print_history_table
 
     validate_selection(options := KeyRestoreOptions(**selection))
     backup = RestoreSource(path and find_snapshot(path, directory), RecoveryTarget(timeline=timeline), identities, warn)
-    with open_past(options, backup, directory, endpoints, tls) as past:
-        list_history(past, with_routine=with_routine, as_json=output == "json")
+    show = print_history_json if output == "json" else print_history_table
+    request = request_of(options, backup, directory, endpoints, tls)
+    list_history(request, Terminal(options), show, with_routine=with_routine)

@@ -11,7 +11,7 @@ import click
 from dqlite_py.backup.restore import Carryover, RestoreSource, restore_data_dir
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
-from dqlite_py.cli.key_restore.options import KeyRestoreOptions, key_restore_options
+from dqlite_py.cli.key_restore.request import KeyRestoreOptions
 from dqlite_py.cli.rpc import call_first_available
 from dqlite_py.cli.service_backups import find_snapshot, is_default_directory, service_cluster_ids, service_destinations
 from dqlite_py.cli.snapshot_options import (
@@ -21,6 +21,7 @@ from dqlite_py.cli.snapshot_options import (
     recovery_target_options,
     warn,
 )
+from dqlite_py.cli.undo_options import key_restore_options, request_of
 from dqlite_py.cluster.first_start import create_single_member_cluster
 from dqlite_py.config import load
 from dqlite_py.config.backup_settings import MAX_REVISION_BUMP
@@ -127,8 +128,12 @@ def restore_command(
       dqlite-py snapshot restore backup.zip --data-dir n1.dqlite --name n1
     """
     if keys is not None:
+        # The other snapshot commands do not need these modules.
+        from dqlite_py.cli.key_restore.command import restore_keys
+        from dqlite_py.cli.undo_output import Terminal
+
         backup = RestoreSource(path and find_snapshot(path, directory), point, options["identities"], warn)
-        _restore_keys(keys, backup, directory, endpoints, tls)
+        restore_keys(request_of(keys, backup, directory, endpoints, tls), Terminal(keys))
         return
     if bool(data_dir) == bool(database):
         raise click.UsageError(
@@ -160,17 +165,6 @@ def _own_ids(targets: Sequence[ServerTarget]) -> Iterator[int]:
     """Yield the id of the running cluster, and its former ids if this machine's service is one of its members."""
     cluster_id = call_first_available(list(targets), rpc_pb2.StatusRequest())[1].header.cluster_id
     yield from local_ids if (local_ids := service_cluster_ids())[:1] == (cluster_id,) else (cluster_id,)
-
-
-def _restore_keys(
-    keys: KeyRestoreOptions, backup: RestoreSource, directory: str, endpoints: str, tls: ClientTlsOptions
-) -> None:
-    # The other snapshot commands do not need these modules.
-    from dqlite_py.cli.key_restore.command import restore_keys
-    from dqlite_py.cli.key_restore.past import open_past
-
-    with open_past(keys, backup, directory, endpoints, tls) as past:
-        restore_keys(past)
 
 
 def _restore_cluster(backup: RestoreSource, data_dir: str, carryover: Carryover, founder: dict[str, str]) -> None:

@@ -15,11 +15,11 @@ import pytest
 
 from dqlite_py.api.backup_health import check_backup_files
 from dqlite_py.backup import file_checker, snapshot_names, storage
+from dqlite_py.backup.archived_history import named_snapshots
 from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS
 from dqlite_py.backup.fingerprints import Fingerprints, content_digest
 from dqlite_py.backup.health import AuditResult
 from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.key_history import named_snapshots
 from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.storage import FileVersion

@@ -10,7 +10,9 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from dqlite_py.backup.merged_history import MergedHistory, Span, Version
+from dqlite_py.backup.key_history import History
+from dqlite_py.backup.merged_history import Span, Version
+from dqlite_py.backup.paged_history import Keyspace, RestoreRefused
 from dqlite_py.cli.key_restore.changes import Change, ChangeFinder
 from dqlite_py.cli.key_restore.periods import ALWAYS, are_close, describe_time, time_of
 from dqlite_py.cli.key_restore.selection import Selection
@@ -26,7 +28,6 @@ from dqlite_py.kubernetes import (
     prefix_of,
 )
 from dqlite_py.kubernetes.restore.encryption import Keyring
-from dqlite_py.kubernetes.restore.keyspace import Keyspace, RestoreRefused
 from dqlite_py.kv.store import OPEN_RANGE_END
 from dqlite_py.pb import kubernetes_pb2 as pb
 from dqlite_py.pb.kv_pb2 import KeyValue
@@ -59,27 +60,35 @@ _CONTEXT: Final = f"""SELECT key, coalesce(
 
 
 class ChangeLog:
-    """The changes in a loaded history, which is complete after ``gap``. ``name`` describes its sources."""
+    """The changes in a history, which is complete after ``gap``. ``name`` describes its sources."""
 
-    def __init__(self, history: MergedHistory, gap: Span, name: str, tokens: Sequence[str], *, has_roots: bool) -> None:
-        self.name = name
-        self.times = history.times
-        self.gap = gap
-        self.known = Span(history.states[0].first, history.states[-1].last)
-        self._history = history
-        self._session = session = history.session
+    def __init__(self, history: History, tokens: Sequence[str], *, has_roots: bool) -> None:
+        self.history = history
+        self.name, self.gap, self.times = history.name, history.gap, history.merged.times
+        self.known = Span(history.merged.states[0].first, history.merged.states[-1].last)
+        self._versions = history.merged.versions
+        self._session = session = history.merged.session
         self._tokens = tokens
         self._marked: set[tuple[bytes, int]] = set()
         self.has_objects = has_roots or any(self._versions_below(SYSTEM_NAMESPACE_KEY))
         self._parse = self._view(_STATE, ALWAYS).parse
-        finder = ChangeFinder(history, gap, self._parse if self.has_objects else None)
+        finder = ChangeFinder(history, self._parse if self.has_objects else None)
         session.execute(f"CREATE TABLE changes({', '.join(Change._fields)}); CREATE TABLE missing(key PRIMARY KEY)")
-        changes = finder.find(history.versions(), lambda key: session.execute("INSERT INTO missing VALUES (?)", (key,)))
+        changes = finder.find(self._versions(), lambda key: session.execute("INSERT INTO missing VALUES (?)", (key,)))
         session.executemany(f"INSERT INTO changes VALUES ({', '.join('?' * len(Change._fields))})", changes)
         session.execute("CREATE INDEX changes_key ON changes(key, version)")
         session.execute("CREATE INDEX changes_first ON changes(first, key)")
         self._marked = finder.marked_versions
         session.execute("UPDATE changes SET is_missing = 1 WHERE key IN missing")
+
+    def lacks(self, period: Span) -> bool:
+        """Return whether the history of a period is incomplete. Revision 1 is the empty keyspace."""
+        return max(2, period.first) <= self.gap.last
+
+    def require_readable_backups(self, period: Span) -> None:
+        """Raise SnapshotRefused if a retry or a private key may add changes to a period."""
+        if self.history.retryable and self.lacks(period):
+            raise self.history.retryable
 
     def resolve(self, selection: Selection) -> Selection:
         """Return a selection that also knows the short names of the custom resources in this history."""
@@ -210,7 +219,7 @@ class ChangeLog:
         return map(Change._make, self._session.execute(f"SELECT * FROM changes WHERE {clause}", values))
 
     def _versions_below(self, prefix: bytes) -> Iterator[Version]:
-        return takewhile(lambda one: one.key.startswith(prefix), self._history.versions(prefix))
+        return takewhile(lambda one: one.key.startswith(prefix), self._versions(prefix))
 
     @cached_property
     def _encryption_keys(self) -> dict[bytes, bytes]:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from dqlite_py.backup.merged_history import MergedHistory, Span, Version
+from dqlite_py.backup.key_history import History
+from dqlite_py.backup.merged_history import Span, Version
+from dqlite_py.kubernetes import K3S_BOOTSTRAP_PREFIX, REGISTRY_PREFIX, parse_object
 from dqlite_py.kubernetes.keys import CLAIMS, RELEASE_RECORD, VOLUMES, ObjectKey, is_internal, parse_key, prefix_of
 from dqlite_py.kubernetes.stored import StoredObject, encryption_header
 
@@ -94,14 +97,26 @@ def is_bookkeeping(key: bytes) -> bool:
     return key.startswith(_LEASES) or is_internal(key)
 
 
+def routine_signature(one: Version) -> tuple[object, ...] | None:
+    """Return what two versions share if only routine separates them; None if the version must stay."""
+    if not one.create_revision or one.key.startswith(K3S_BOOTSTRAP_PREFIX):  # old Secrets need its old keys
+        return None
+    if one.lease or is_bookkeeping(one.key):
+        return (one.create_revision, bool(one.lease))
+    if one.key.startswith(REGISTRY_PREFIX) and (content := parse_object(one.value)):
+        with suppress(DecodeError):
+            return one.create_revision, content.is_terminating, content.is_managed or content.declaration()
+    return None
+
+
 class ChangeFinder:
     """Finds the changes in one history. ``parse`` decrypts objects, and is None if the keys are not Kubernetes'."""
 
-    def __init__(self, history: MergedHistory, gap: Span, parse: Callable[[bytes], StoredObject | None] | None) -> None:
-        self._gaps = history.gaps
-        self._complete_from = gap.last
-        self._oldest_revision = history.states[0].first
-        self._undated_revision = history.undated_revision
+    def __init__(self, history: History, parse: Callable[[bytes], StoredObject | None] | None) -> None:
+        self._gaps = history.merged.gaps
+        self._complete_from = history.gap.last
+        self._oldest_revision = history.merged.states[0].first
+        self._undated_revision = history.merged.undated_revision
         self._parse = parse
         self._records: defaultdict[str, set[tuple[int, bytes]]] = defaultdict(set)  # by release: revisions and keys
         self._deletions: list[_Deletion] = []

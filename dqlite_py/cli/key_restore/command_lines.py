@@ -4,26 +4,19 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
-
-import click
-from click.core import ParameterSource
+from collections.abc import Iterable, Sequence
 
 from dqlite_py.backup.merged_history import Span
 from dqlite_py.cli.key_restore.periods import period_options
 from dqlite_py.cli.key_restore.selection import Selection
-from dqlite_py.cli.snapshot_options import IDENTITY_FILES_KEY
-
-_KEPT_OPTIONS: Final = ("directory", "endpoints", "cacert", "cert", "key", "token_files")
 
 
 class CommandLines:
-    """Create it while a click command runs, with the last gap of the history."""
+    """The commands for a history whose last gap is ``gap``. Each ends with ``common_words``."""
 
-    def __init__(self, gap: Span) -> None:
+    def __init__(self, gap: Span, common_words: Iterable[str]) -> None:
         self._gap = gap
-        self._common = "".join(f" {_quote(word)}" for word in _common_words(click.get_current_context()))
+        self._common = "".join(f" {_quote(word)}" for word in common_words)
 
     def restore(self, selections: Sequence[Selection], period: Span, *, replace: bool, asks: bool = False) -> str:
         """Return the command that undoes a period without a terminal. It is a dry run if it ``asks`` a question."""
@@ -39,24 +32,6 @@ class CommandLines:
         options = dict.fromkeys(pair for one in selections for pair in one.options(as_object=has_objects))
         own = " ".join(map(_quote, (*(word for pair in options for word in pair), *words)))
         return f"dqlite-py snapshot {name} {own}{self._common}"
-
-
-def _common_words(context: click.Context) -> Iterator[str]:
-    for parameter in context.command.params:
-        name, flag = parameter.name or "", parameter.opts[-1]
-        if context.get_parameter_source(name) is not ParameterSource.COMMANDLINE:
-            continue
-        value = context.meta[IDENTITY_FILES_KEY] if name == "identities" else context.params[name]
-        if name in (*_KEPT_OPTIONS, "identities"):
-            yield from (word for one in ([value] if isinstance(value, str) else value) for word in (flag, one))
-        elif name == "user":  # the command then asks for the password
-            yield from (flag, value.partition(":")[0])
-        elif name == "timeline":
-            yield from (flag, f"{value:x}")
-        elif name == "insecure_skip_tls_verify":
-            yield flag
-    if path := context.params["path"]:
-        yield f"./{path}" if path.startswith("-") else path
 
 
 def _quote(word: str) -> str:

@@ -11,9 +11,9 @@ from typing import Any, Final
 from google.protobuf.message import Message
 from grpc import StatusCode
 
+from dqlite_py.backup.paged_history import RestoreRefused
 from dqlite_py.cli.endpoints import ServerTarget
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection
-from dqlite_py.kubernetes.restore.keyspace import RestoreRefused
 
 _CALL_TIMEOUT_S: Final = 30.0
 _FAILOVER_TIMEOUT_S: Final = 60.0

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from dqlite_py.backup.merged_history import Span
 from dqlite_py.cli.key_restore.change_log import ChangeLog
 from dqlite_py.cli.key_restore.changes import Change
+from dqlite_py.cli.key_restore.choice import Choice
 from dqlite_py.cli.key_restore.periods import ALWAYS, are_close
-from dqlite_py.cli.key_restore.undo import Choice
 from dqlite_py.kubernetes.restore.steps import Action, Step
 from dqlite_py.pb.kv_pb2 import KeyValue
 

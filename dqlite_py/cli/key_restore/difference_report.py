@@ -14,7 +14,7 @@ from dqlite_py.cli.key_restore.command_lines import CommandLines
 from dqlite_py.cli.key_restore.difference import Difference, DifferenceFinder
 from dqlite_py.cli.key_restore.periods import are_close
 from dqlite_py.cli.key_restore.questions import may_ask
-from dqlite_py.cli.key_restore.report import print_line, say
+from dqlite_py.cli.key_restore.request import Output
 from dqlite_py.cli.key_restore.selection import Selection
 from dqlite_py.kubernetes import CLAIMS, prefix_of
 from dqlite_py.kubernetes.restore.objects import NEVER_REPLACED
@@ -34,12 +34,14 @@ class _Group:
     members: list[Difference] = field(default_factory=list)
 
 
-def print_differences(finder: DifferenceFinder, returned: Collection[bytes]) -> None:
-    """Print the groups, the newest first, so that their commands lead back in time. None has a value.
+def report_differences(
+    finder: DifferenceFinder, returned: Collection[bytes], lines: CommandLines, output: Output
+) -> None:
+    """Report the groups, the newest first, so that their commands lead back in time. None has a value.
 
     The commands can rely on the keys ``returned``, which the running command is about to write.
     """
-    log, omitted, lines = finder.log, finder.dropped.copy(), CommandLines(finder.log.gap)
+    log, omitted, print_line = finder.log, finder.dropped.copy(), output.print_line
     totals, counts = Counter(one.is_missing for one in finder.differences), Counter[bool]()
     shown: list[tuple[_Group, int]] = []
     for group in sorted(_grouped(finder), key=lambda group: min(map(finder.rank, group.members))):
@@ -60,10 +62,10 @@ def print_differences(finder: DifferenceFinder, returned: Collection[bytes]) -> 
         selections = _selections(finder, group)
         asks = may_ask(log, log.selected_deletions(selections, group.span), returned)
         print_line(f"  {lines.restore(selections, group.span, replace=not group.members[0].is_missing, asks=asks)}")
-    _print_omitted(+omitted, finder, lines)
+    _report_omitted(+omitted, finder, lines, output)
     for change in finder.late_overwrites:  # before the restore, this command would bring the owner back too early
         command = lines.restore([log.selection_of(change.key)], change.span, replace=True)
-        say(
+        output.say(
             f"{log.label(change.key)} was overwritten during its deletion, and returns with that change. To undo it "
             f"after this restore, run `{command}`"
         )
@@ -111,13 +113,13 @@ def _container(finder: DifferenceFinder, key: bytes) -> Selection:
     return Selection(prefix_of(name.qualified_kind))
 
 
-def _print_omitted(counts: Counter[str], finder: DifferenceFinder, lines: CommandLines) -> None:
+def _report_omitted(counts: Counter[str], finder: DifferenceFinder, lines: CommandLines, output: Output) -> None:
     if not counts:
         return
     places: Sequence[tuple[str, int]] = counts.most_common(_MAX_OMITTED_PLACES)
     for place, count in (*places, ("elsewhere", counts.total() - sum(count for _, count in places))):
         if count:
-            print_line(f"omitted  {place}: {format_quantity(count, 'change', 'changes')}")
+            output.print_line(f"omitted  {place}: {format_quantity(count, 'change', 'changes')}")
     selections = [] if finder.log.has_objects else finder.choice.selections
     since = min(one.change.first for one in finder.differences) if finder.choice.parts and not finder.dropped else 0
-    print_line(f"  {lines.history(selections, '--since', str(since))}")
+    output.print_line(f"  {lines.history(selections, '--since', str(since))}")

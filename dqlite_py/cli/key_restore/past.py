@@ -1,137 +1,82 @@
-"""The connection, the tokens of k3s, and the sources that the restore and history commands read."""
+"""The first stage of both commands: it connects to the cluster, and gets the past from ``backup/``."""
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-import click
-
-from dqlite_py.backup import rewind
-from dqlite_py.backup.key_history import open_keyspace
-from dqlite_py.backup.manifest import SnapshotOrigin
-from dqlite_py.backup.merged_history import Span, open_merged_history
-from dqlite_py.backup.restore import RestoreSource
-from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.cli.endpoints import ClientTlsOptions, parse_endpoints
+from dqlite_py.backup.key_history import HistoryQuery, PastReader, State, StateUnavailable
+from dqlite_py.backup.merged_history import Span
+from dqlite_py.backup.paged_history import Keyspace
+from dqlite_py.backup.revision_times import Bound
+from dqlite_py.cli.endpoints import ServerTarget, parse_endpoints
 from dqlite_py.cli.installer.k3s.configuration import read_k3s, secret_of
-from dqlite_py.cli.key_restore.backups import Backups
 from dqlite_py.cli.key_restore.change_log import ChangeLog
+from dqlite_py.cli.key_restore.changes import routine_signature
+from dqlite_py.cli.key_restore.choice import Choice, choose_state, missing_in_state
+from dqlite_py.cli.key_restore.command_lines import CommandLines
 from dqlite_py.cli.key_restore.connection import ClusterConnection
-from dqlite_py.cli.key_restore.history_loader import HistoryLoader
-from dqlite_py.cli.key_restore.options import KeyRestoreOptions
-from dqlite_py.cli.key_restore.periods import Bound
-from dqlite_py.cli.key_restore.report import say
-from dqlite_py.cli.key_restore.selection import Selection, selections_of
+from dqlite_py.cli.key_restore.periods import describe_time
+from dqlite_py.cli.key_restore.request import Output, Request
+from dqlite_py.cli.key_restore.selection import Selection, outermost, selections_of
 from dqlite_py.cli.key_restore.volumes import volume_warnings
-from dqlite_py.cli.service_backups import find_all_backups, is_default_directory, service_backups
+from dqlite_py.cli.progress import progress_bar
+from dqlite_py.cli.service_backups import service_backups
 from dqlite_py.cli.survey import survey_cluster
 from dqlite_py.errors import DqliteError
+from dqlite_py.kubernetes import K3S_BOOTSTRAP_PREFIX, REGISTRY_PREFIX, SYSTEM_NAMESPACE_KEY
 from dqlite_py.kubernetes.restore.encryption import Keyring
-from dqlite_py.kubernetes.restore.keyspace import Keyspace
-from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.status.findings import ClusterView, member_name
+from dqlite_py.status.findings import member_name
+from dqlite_py.status.formatting import format_duration, format_quantity, format_timestamp
 from dqlite_py.text_files import read_text
 
 _DATE: Final = re.compile(r"1[6-9]\d{8}(\d{3})?|20\d\d[01]\d[0-3]\d(\d\d){0,3}")  # or a Unix time
 
 
-@dataclass
+@dataclass(slots=True)
 class Past:
-    """The cluster and its backups. ``backup`` has no path if the user named no source."""
+    """The input of the later stages. It has a state, a log, or both, and no access to the backups."""
 
-    options: KeyRestoreOptions
+    request: Request
+    output: Output
     selections: Sequence[Selection]
-    backup: RestoreSource
-    directory: str
+    tokens: Sequence[str]
+    targets: Sequence[ServerTarget]
     connection: ClusterConnection
     cluster: Keyspace
-    cluster_id: int
-    survey: Callable[[], ClusterView]  # asks all members for their status
-    tokens: Sequence[str]
-    files: ExitStack  # owns the temporary files
+    is_own: bool  # the source is this cluster's past, and not a snapshot or another timeline
+    state: Choice | None = None  # the selections in the state that a snapshot file, --until or --revision selects
+    log: ChangeLog | None = None
 
     @property
-    def target(self) -> RecoveryTarget:
-        """The values of ``--until``, ``--revision`` and ``--timeline``."""
-        return self.backup.target or RecoveryTarget()
+    def since(self) -> Bound | None:
+        """The start of the changes that matter. After a state, they are only reported."""
+        if self.state:
+            return Bound(self.request.until_unix_s, self.state.context.keyspace.revision + 1)
+        return self.request.options.since
 
-    @property
-    def has_target(self) -> bool:
-        """Whether ``--until`` or ``--revision`` selects one state."""
-        return not self.options.has_period and (self.target.unix_s is not None or bool(self.target.revision))
-
-    @property
-    def is_own(self) -> bool:
-        """Whether the source is this cluster's past, and not a snapshot or another timeline."""
-        return not self.snapshot and self.target.timeline in (None, self.cluster_id)
-
-    @cached_property
-    def snapshot(self) -> tuple[RevisionView, SnapshotOrigin] | None:
-        """The unpacked snapshot, if the source is a file. Another cluster's needs its path, or ``--timeline``."""
-        if not self.backup.path or rewind.is_destination(self.backup.path):
-            return None
-        say(f"Reading {self.backup.path}")
-        is_path = self.backup.path == click.get_current_context().params["path"]
-        target = replace(self.target, revision=None, own_ids=() if is_path else (self.cluster_id,))
-        return self.files.enter_context(open_keyspace(replace(self.backup, target=target)))
-
-    @cached_property
-    def backups(self) -> Backups:
-        """The backups of this cluster's past, or of the past of ``--timeline``."""
-        is_source = self.backup.path and not self.snapshot
-        locations = [self.backup.path] if is_source else find_all_backups(self.directory, by_content=True)
-        return Backups(locations, self.target.timeline or self.cluster_id, self.backup)
-
-    def require_chosen_cluster(self) -> None:
-        """Refuse a named directory that has only other clusters' backups, and a timeline that has none."""
-        is_named = self.backup.path or not is_default_directory()
-        if self.snapshot or (self.is_own and not (is_named and self.backups.has_others)) or self.backups.readers:
-            return
-        rewind.require_only_damage(self.backups.failures)
-        raise SnapshotRefused(
-            reason=f"found no snapshot of cluster {self.target.timeline or self.cluster_id:x}. To use another "
-            "cluster's backups, pass --timeline with the id that `dqlite-py snapshot list` shows for it"
-        )
-
-    def read_changes(self, since: Bound | None, *, keeps_all: bool = False) -> ChangeLog:
-        """Read the sources. The result may lack the changes before ``since``."""
-        history = self.files.enter_context(open_merged_history())
-        loader = HistoryLoader(history, self.selections, since, keeps_all=keeps_all)
-        if self.snapshot:
-            gap = loader.load_snapshot(self.cluster, *self.snapshot, self.backup.path)
-        elif self.is_own:
-            gap = loader.load_own(self.cluster, lambda: self.backups)
-        else:
-            gap = loader.load_timeline(self.cluster, self.backups)
-        has_roots = any(one.kind for one in self.selections)
-        return ChangeLog(history, gap, " and ".join(loader.sources), self.tokens, has_roots=has_roots)
-
-    def require_readable_backups(self, log: ChangeLog, period: Span) -> None:
-        """Raise SnapshotRefused if a retry or a private key may add changes to a period."""
-        if not self.snapshot and max(2, period.first) <= log.gap.last:
-            rewind.require_only_damage(self.backups.failures)
+    def command_lines(self, log: ChangeLog) -> CommandLines:
+        """Return the commands that the output may suggest."""
+        return CommandLines(log.gap, self.request.common_words)
 
     def explain_gap(self, log: ChangeLog, period: Span) -> None:
         """Say so if the history of a period is incomplete, and name better archives."""
-        if max(2, period.first) <= (first := log.gap.last):
-            say(f"The history is complete only from revision {first}, written {log.when(Span(first, first))}.")
-            self.name_other_archives(first)
+        if log.lacks(period):
+            when = log.when(Span(first := log.gap.last, first))
+            self.output.say(f"The history is complete only from revision {first}, written {when}.")
+            self.name_other_archives(first, log.history.snapshot_times)
 
-    def name_other_archives(self, revision: int) -> None:
+    def name_other_archives(self, revision: int, read_times: Collection[float]) -> None:
         """Name the members whose archives may have the changes that are missing here, up to a revision."""
         if not self.is_own:
             return
-        view = self.survey()
-        read_times = {one.origin.unix_time_s for each in self.backups.readers for one in each.timeline.snapshots}
+        view, say = survey_cluster(self.targets, self.request.tls, all_members=True), self.output.say
         if archives := sorted(
             (one.archive_start_revision, f"{view.server_name(report)} (backups in {one.place})")
             for report in view.reports
@@ -148,29 +93,68 @@ class Past:
 
 
 @contextmanager
-def open_past(
-    options: KeyRestoreOptions, backup: RestoreSource, directory: str, endpoints: str, tls: ClientTlsOptions
-) -> Iterator[Past]:
-    """Connect, and first of all warn of endangered volumes. Raises SnapshotRefused, CallRefused or RestoreRefused."""
-    targets = parse_endpoints(endpoints, tls)
-    survey = partial(survey_cluster, targets, tls, all_members=True)
+def open_past(request: Request, output: Output, *, wants_state: bool, keeps_all: bool = False) -> Iterator[Past]:
+    """Connect, first of all warn of endangered volumes, and read the past. ``keeps_all`` includes routine writes.
+
+    Without ``wants_state``, the result always has a log. Raises SnapshotRefused, CallRefused or RestoreRefused.
+    """
+    options, targets = request.options, parse_endpoints(request.endpoints, request.tls)
     selections, (tokens, token_warnings) = selections_of(options), _k3s_tokens(options.token_files)
     with closing(ClusterConnection(targets)) as connection, ExitStack() as files:
         cluster_id = connection.call(rpc_pb2.StatusRequest()).header.cluster_id
         cluster = Keyspace(connection.call, "the cluster's history")
-        current = cluster.status().current_revision  # this fails early for a missing role
-        for warning in (*volume_warnings(selections, Keyring(cluster, tokens)), *token_warnings):
-            say(warning)
-        for number in (one.revision or 0 for one in (options.since, options.before, backup.target) if one):
-            if number > current and _DATE.fullmatch(str(number)):
-                say(
-                    f"Warning: {number} is a revision, and the last one is {current}. Write a time as 2027-01-04 14:02."
-                )
-        if options.since and (options.since.unix_s or 0) > time.time():
-            say("Warning: --since is in the future. A time is local unless it ends with UTC or an offset.")
-        past = Past(options, selections, backup, directory, connection, cluster, cluster_id, survey, tokens, files)
-        past.require_chosen_cluster()
+        doubts = _period_warnings(request, cluster.status().current_revision)  # this fails early for a missing role
+        for warning in (*volume_warnings(selections, Keyring(cluster, tokens)), *token_warnings, *doubts):
+            output.say(warning)
+        reader = PastReader(request.sources, cluster, cluster_id, files, output.say)
+        past = Past(request, output, selections, tokens, targets, connection, cluster, reader.is_own)
+        if wants_state and (request.has_target or (reader.is_snapshot and not options.has_period)):
+            past.state = _read_state(past, reader)
+        has_roots = any(one.kind for one in selections)
+        if not request.has_target or (has_roots and reader.is_own):
+            query = HistoryQuery(_prefixes(selections), past.since, None if keeps_all else routine_signature)
+            past.log = ChangeLog(reader.read_history(query, progress_bar), tokens, has_roots=has_roots)
         yield past
+
+
+def _read_state(past: Past, reader: PastReader) -> Choice:
+    """A state that lacks every selection is refused here, because reading the history may take minutes."""
+    try:
+        state = reader.open_state()
+    except StateUnavailable as error:
+        revision = past.request.revision or past.cluster.status().compact_revision
+        past.name_other_archives(revision + 1, error.snapshot_times)
+        raise
+    choice = choose_state(state.keyspace, past.selections, past.tokens)
+    if choice.parts:
+        past.output.print_line(f"Source: {choice.source_name}, {_describe_age(state)}")
+    elif past.request.has_target:
+        raise missing_in_state(choice)
+    return choice
+
+
+def _describe_age(state: State) -> str:
+    if state.written:
+        return f"written {describe_time(state.written)}"
+    age, saved = format_duration(max(0, time.time() - state.saved_unix_s)), format_timestamp(state.saved_unix_s)
+    if state.behind:
+        age, saved = f"at least {age}", f"{format_quantity(state.behind, 'revision', 'revisions')} before {saved}"
+    return f"{age} old ({saved})"
+
+
+def _prefixes(selections: Sequence[Selection]) -> tuple[bytes, ...]:
+    """Any object may be a dependency of a selected one, and k3s's bootstrap data has the keys of the Secrets."""
+    context = (REGISTRY_PREFIX, K3S_BOOTSTRAP_PREFIX) if any(one.may_have_objects for one in selections) else ()
+    return tuple(outermost([SYSTEM_NAMESPACE_KEY, *context, *(one.prefix for one in selections)]))
+
+
+def _period_warnings(request: Request, current: int) -> Iterator[str]:
+    since, before = request.options.since, request.options.before
+    for number in (*(one.revision for one in (since, before) if one), request.revision or 0):
+        if number > current and _DATE.fullmatch(str(number)):
+            yield f"Warning: {number} is a revision, and the last one is {current}. Write a time as 2027-01-04 14:02."
+    if since and (since.unix_s or 0) > time.time():
+        yield "Warning: --since is in the future. A time is local unless it ends with UTC or an offset."
 
 
 def _k3s_tokens(files: Iterable[str]) -> tuple[list[str], list[str]]:

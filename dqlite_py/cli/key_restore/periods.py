@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import re
-import time
-from typing import Final, NamedTuple
+from typing import Final
 
 from dqlite_py.backup.merged_history import Span
-from dqlite_py.backup.revision_times import RevisionTimes, TimeBounds
-from dqlite_py.backup.time_input import parse_time
-from dqlite_py.config.parsing import parse_unsigned_duration_s
+from dqlite_py.backup.revision_times import Bound, RevisionTimes, TimeBounds
 from dqlite_py.status.formatting import format_timestamp
 
 ALWAYS: Final = Span(0, 1 << 62)
@@ -17,35 +13,13 @@ MAX_PAUSE_S: Final = 10.0  # between two deletions of one group
 _MAX_PAUSE_REVISIONS: Final = 100  # if their times are unknown
 
 
-class Bound(NamedTuple):
-    """The value of ``--since`` or ``--before``: a time, or else a revision."""
-
-    unix_s: float | None = None
-    revision: int = 0
-
-    @classmethod
-    def parse(cls, text: str) -> Bound:
-        """Parse a revision, an age such as ``2d`` or ``1h30m``, or a time. Raises ValueError."""
-        text = text.strip()
-        if re.fullmatch(r"[0-9]{1,18}", text):
-            return cls(revision=int(text))
-        in_hours = re.sub(r"^([0-9]{1,6})d", lambda days: f"{int(days[1]) * 24}h", text)
-        if (age_s := parse_unsigned_duration_s(in_hours)) is not None:
-            return cls(time.time() - age_s)
-        return cls(parse_time(text))
-
-    def first_revision(self, times: RevisionTimes) -> int:
-        """Return the first revision of a period that begins here."""
-        return self.revision if self.unix_s is None else times.first_possibly_since(self.unix_s)
-
-    def last_revision(self, times: RevisionTimes) -> int:
-        """Return the last revision of a period that ends before this bound."""
-        return (self.revision if self.unix_s is None else times.first_certainly_since(self.unix_s) or ALWAYS.last) - 1
-
-
 def period_between(since: Bound | None, before: Bound | None, times: RevisionTimes) -> Span:
     """Return the revisions that may have been committed in a period."""
-    return Span(since.first_revision(times) if since else 0, before.last_revision(times) if before else ALWAYS.last)
+    first = times.first_revision(since) if since else 0
+    if not before:
+        return Span(first, ALWAYS.last)
+    end = before.revision if before.unix_s is None else times.first_certainly_since(before.unix_s) or ALWAYS.last
+    return Span(first, end - 1)
 
 
 def period_options(period: Span, gap: Span) -> list[str]:

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from dqlite_py import kubernetes
-from dqlite_py.cli.key_restore.options import KeyRestoreOptions
-from dqlite_py.cli.key_restore.undo import Choice
+from dqlite_py.backup.paged_history import Keyspace, RestoreRefused
+from dqlite_py.cli.key_restore.choice import Choice
+from dqlite_py.cli.key_restore.request import KeyRestoreOptions
 from dqlite_py.kubernetes.restore.encryption import Keyring
-from dqlite_py.kubernetes.restore.keyspace import Keyspace, RestoreRefused
 from dqlite_py.kubernetes.restore.objects import ObjectPlanner
 from dqlite_py.kubernetes.restore.observed import ObservedKeys
 from dqlite_py.kubernetes.restore.steps import EXISTS_NOTE, LEASE_NOTE, UNCHANGED_NOTE, Action, Step, split_into_commits

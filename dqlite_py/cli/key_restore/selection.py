@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
 
-from dqlite_py.cli.key_restore.options import KeyRestoreOptions
+from dqlite_py.backup.paged_history import Keyspace, RestoreRefused
+from dqlite_py.cli.key_restore.request import KeyRestoreOptions
 from dqlite_py.kubernetes import REGISTRY_PREFIX, ObjectKey, key_of, parse_key, parse_object, prefix_of
 from dqlite_py.kubernetes.restore.encryption import Keyring
-from dqlite_py.kubernetes.restore.keyspace import Keyspace, RestoreRefused
 from dqlite_py.pb.kv_pb2 import KeyValue
 
 

@@ -2,63 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from itertools import takewhile
 
 from dqlite_py.backup.merged_history import Span
+from dqlite_py.backup.paged_history import RestoreRefused
 from dqlite_py.cli.key_restore.change_log import ChangeLog
 from dqlite_py.cli.key_restore.changes import Change
-from dqlite_py.cli.key_restore.periods import ALWAYS, are_close
+from dqlite_py.cli.key_restore.choice import Choice, unserved
+from dqlite_py.cli.key_restore.past import Past
+from dqlite_py.cli.key_restore.periods import ALWAYS, are_close, period_between, period_options
 from dqlite_py.cli.key_restore.selection import Selection
-from dqlite_py.kubernetes import ObjectKey
 from dqlite_py.kubernetes.restore.encryption import Keyring
-from dqlite_py.pb.kv_pb2 import KeyValue
-
-
-@dataclass(frozen=True, slots=True)
-class Choice:
-    """Everything that one command is to restore. ``str`` describes it for the audit log."""
-
-    parts: Sequence[tuple[Selection, Keyring]]  # each selection, with the keyspace that has its versions
-    absent: Sequence[Selection]  # the selections for which there is nothing to restore
-    context: Keyring  # has the dependencies
-    asked: Span  # the period that the user gave
-    period: Span  # the period in which every change is either undone or reported
-    source_name: str
-    periods: Mapping[Span, Sequence[Selection]]  # commands with these undo the same changes; empty for a state
-    repetition: str = "the command"  # for advice, such as "the command with --since 5 --before 9"
-
-    @property
-    def has_roots(self) -> bool:
-        """Whether the user selected a namespace or an object, and not only prefixes."""
-        return any(one.kind for one, _ in self.parts)
-
-    def names(self, key: ObjectKey) -> bool:
-        """Return whether the user named exactly this object."""
-        return any(one.names(key) for one, _ in self.parts)
-
-    @property
-    def selections(self) -> list[Selection]:
-        """All selections."""
-        return [*(one for one, _ in self.parts), *self.absent]
-
-    def selects(self, key: bytes) -> bool:
-        """Return whether any selection matches a key."""
-        return any(one.matches(key) for one in self.selections)
-
-    def plain_version(self, key: bytes) -> KeyValue | None:
-        """Return the chosen version of a key that a prefix selects."""
-        return next((state.keyspace.get(key) for one, state in self.parts if not one.kind and one.matches(key)), None)
-
-    def read(self) -> Iterator[KeyValue]:
-        """Yield every chosen version once."""
-        versions = (version for one, keyspace in self.parts for version in one.read(keyspace))
-        # Objects can share dependents. Prefixes do not overlap, and may not fit in memory.
-        return iter({one.key: one for one in versions}.values()) if self.has_roots else versions
-
-    def __str__(self) -> str:
-        return ", ".join(str(one) for one, _ in self.parts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +27,63 @@ class Undo:
     first: Change
     last: Change
     ended: int  # the revision at which the last of the deletions was complete
+
+
+def choose(past: Past) -> Choice:
+    """Return the versions to restore. A snapshot may be from after the accident, so its history has what it lacks."""
+    state, log = past.state, past.log
+    if state and (past.request.has_target or not state.absent):
+        period = period_between(past.since, None, log.times) if log else ALWAYS
+        return replace(state, asked=period, period=period)
+    assert log is not None
+    choice = _choose_undo(past, log, state.absent if state else past.selections)
+    if not state:
+        return choice
+    return replace(choice, parts=[*state.parts, *choice.parts], context=(choice if choice.parts else state).context)
+
+
+def _choose_undo(past: Past, log: ChangeLog, selections: Sequence[Selection]) -> Choice:
+    """Choose the versions that undo a period."""
+    options = past.request.options
+    asked = period_between(options.since, options.before, log.times)
+    given, selections = asked if options.has_period else None, list(map(log.resolve, selections))
+    undos = [undo for one in selections if (undo := find_undo(log, one, given, replace=options.replace))]
+    absent = unserved(selections, [one.selection for one in undos])
+    # Without a period, any further deletion would make a repeated command choose another one.
+    whole = Span(min(one.period.first for one in undos), undos[0].period.last) if undos else asked
+    log.require_readable_backups(asked if absent or given else whole)
+    past.explain_gap(log, asked)
+    if not undos:
+        return Choice([], absent, log.context(asked), asked, asked, log.name, {})
+    periods: dict[Span, list[Selection]] = {}
+    for undo in undos:
+        _require_dates(past, log, undo)
+        periods.setdefault(whole if given else undo.period, []).append(undo.selection)
+    past.output.print_line(f"Source: {log.name}")
+    for undo in undos:
+        what = "the changes" if given else "the latest deletions"
+        when, words = log.when(Span(undo.first.first, undo.last.last)), " ".join(period_options(undo.period, log.gap))
+        past.output.print_line(f"Period: {what} of {undo.selection}, {when} ({words})")
+    repetition = f"the command with {' '.join(period_options(whole, log.gap))}"
+    if len(periods) > 1:
+        repetition = "the command for each selection, with the options in its line 'Period'"
+    name = f"the versions before revisions {whole.first} to {whole.last} in {log.name}"
+    # A finalizer may delete other objects long after a deletion has begun.
+    period = Span((given or whole).first, max(whole.last, *(one.ended for one in undos)))
+    parts = [(one.selection, one.versions) for one in undos]
+    return Choice(parts, absent, log.context(_context_of(log, undos)), asked, period, name, periods, repetition)
+
+
+def _require_dates(past: Past, log: ChangeLog, undo: Undo) -> None:
+    """Refuse a change that may be outside a period of times. A gap belongs to every period that overlaps it."""
+    since_s, before_s = (bound and bound.unix_s for bound in (past.request.options.since, past.request.options.before))
+    for one in (end for end in (undo.first, undo.last) if end.first == end.last):
+        earliest_s, latest_s = log.times.of(one.first)
+        if (since_s and (earliest_s or 0) < since_s) or (before_s and (latest_s or before_s) >= before_s):
+            raise RestoreRefused(
+                reason=f"cannot tell whether the change of {log.label(one.key)} {log.when(one.span)} is in the period. "
+                f"Pass revisions instead of times; `{past.command_lines(log).history(past.selections)}` lists them"
+            )
 
 
 def find_undo(log: ChangeLog, selection: Selection, period: Span | None, *, replace: bool) -> Undo | None:
@@ -110,7 +123,7 @@ def _latest_group(log: ChangeLog, newest_first: Iterable[Change]) -> Iterator[Ch
         yield one
 
 
-def context_of(log: ChangeLog, undos: Sequence[Undo]) -> Span:
+def _context_of(log: ChangeLog, undos: Sequence[Undo]) -> Span:
     """Return the period from which dependencies may return. A named object's may have been deleted just before it."""
     first, last = min(one.first for one in undos), max(one.last.last for one in undos)
     earlier = log.deletions(Span(0, first.first)) if any(one.selection.is_object for one in undos) else ()

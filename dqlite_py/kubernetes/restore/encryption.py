@@ -19,10 +19,10 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.padding import PKCS7
 
+from dqlite_py.backup.paged_history import Keyspace, RestoreRefused
 from dqlite_py.kubernetes import StoredObject, encryption_header, parse_object, prefix_of
 from dqlite_py.kubernetes.k3s_cipher import decrypt_bootstrap
 from dqlite_py.kubernetes.keys import bootstrap_key
-from dqlite_py.kubernetes.restore.keyspace import Keyspace, RestoreRefused
 from dqlite_py.kubernetes.stored import unknown_form
 
 OPAQUE_KINDS: Final = ("secrets", "configmaps")  # these can be restored without being decrypted

@@ -16,12 +16,12 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from dqlite_py import kubernetes
+from dqlite_py.backup.paged_history import RestoreRefused
 from dqlite_py.kubernetes import CLAIMS, DEFINITIONS, VOLUMES, ObjectKey, StoredObject, key_of, parse_key, prefix_of
 from dqlite_py.kubernetes.restore import addresses, claims
 from dqlite_py.kubernetes.restore.controllers import NAMING_ADVICE, Fate, controller_of, leave_to_controller
 from dqlite_py.kubernetes.restore.encryption import OPAQUE_KINDS, Keyring, Reencrypter
 from dqlite_py.kubernetes.restore.identities import OwnerIdentities, follow_account, renew_uid
-from dqlite_py.kubernetes.restore.keyspace import RestoreRefused
 from dqlite_py.kubernetes.restore.observed import ObservedKeys
 from dqlite_py.kubernetes.restore.reruns import hold_back_work, release_notes
 from dqlite_py.kubernetes.restore.running_pods import RunningPods

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 from dqlite_py import kubernetes
+from dqlite_py.backup.paged_history import Keyspace
 from dqlite_py.kubernetes import encode_object, key_of, plural
 from dqlite_py.kubernetes.restore.encryption import Keyring
-from dqlite_py.kubernetes.restore.keyspace import Keyspace
 from dqlite_py.pb import kubernetes_pb2 as pb
 from dqlite_py.status.formatting import format_timestamp
 

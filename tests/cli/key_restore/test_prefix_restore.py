@@ -8,7 +8,7 @@ import re
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.kubernetes.restore.keyspace import Keyspace
+from dqlite_py.backup.paged_history import Keyspace
 from dqlite_py.kv import restore
 from dqlite_py.pb.restore_pb2 import RestoreKeysRequest
 from tests.cli.key_restore.memory_cluster import LEASE

@@ -8,15 +8,16 @@ from random import Random
 
 import pytest
 
+from dqlite_py.backup import thinned_history
 from dqlite_py.backup.merged_history import Version
-from dqlite_py.cli.key_restore import thinning
+from dqlite_py.cli.key_restore.changes import routine_signature
 
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("bound", [None, ("_MAX_RUNS", 2), ("_MAX_HELD_BYTES", 300)])
 def test_the_first_and_the_last_version_of_each_declaration_stay(seed, bound, monkeypatch):
     if bound:
-        monkeypatch.setattr(thinning, *bound)
+        monkeypatch.setattr(thinned_history, *bound)
     rng, states, versions = Random(seed), {}, []
     for revision in range(1, 500):
         key = b"/registry/a.test/apps/shop/%d" % rng.randrange(5)
@@ -30,7 +31,10 @@ def test_the_first_and_the_last_version_of_each_declaration_stay(seed, bound, mo
         value = json.dumps(fields | {"status": revision}).encode()
         versions.append((Version(key, revision, created, 0, value, 0), states[key]))
     runs = (list(run) for _, run in groupby(sorted(versions), lambda pair: (pair[0].key, pair[1])))
-    needed, thinner = {pair[0] for run in runs for pair in (run[0], run[-1])}, thinning.Thinner()
+    needed, thinner = (
+        {pair[0] for run in runs for pair in (run[0], run[-1])},
+        thinned_history.Thinner(routine_signature),
+    )
     kept = [each for at in range(0, 500, 50) for each in thinner.thin(one for one, _ in versions[at : at + 50])]
     kept += thinner.drain()
     assert len(kept) == len(set(kept)) < len(versions)

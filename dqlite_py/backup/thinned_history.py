@@ -3,31 +3,31 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from google.protobuf.message import DecodeError
-
 from dqlite_py.backup.merged_history import Version
-from dqlite_py.cli.key_restore.changes import is_bookkeeping
-from dqlite_py.kubernetes import K3S_BOOTSTRAP_PREFIX, REGISTRY_PREFIX, parse_object
 
+Signature = Callable[[Version], object]  # equal for versions that differ only by routine; None if a version must stay
 _MAX_RUNS: Final = 50_000
 _MAX_HELD_BYTES: Final = 32 << 20
 
 
 class Thinner:
-    """Of consecutive versions with one declaration, keeps the first, which dates it, and the last, which returns."""
+    """Of consecutive versions with one signature, keeps the first, which dates it, and the last, which returns."""
 
-    def __init__(self) -> None:
+    def __init__(self, signature: Signature | None) -> None:
+        self._signature = signature
         self._runs: OrderedDict[bytes, tuple[object, Version | None]] = OrderedDict()  # the least recent first
         self._held_bytes = 0
 
     def thin(self, versions: Iterable[Version]) -> Iterator[Version]:
         """Yield the versions to keep. They must continue the earlier ones; ``drain`` yields the rest."""
+        if self._signature is None:
+            yield from versions
+            return
         for one in versions:
-            (declared, last), signature = self._take(one.key), _signature(one)
+            (declared, last), signature = self._take(one.key), self._signature(one)
             if signature and signature == declared:
                 self._runs[one.key] = signature, one
                 self._held_bytes += len(one.value)
@@ -46,15 +46,3 @@ class Thinner:
         declared, last = self._runs.pop(key, (None, None))
         self._held_bytes -= len(last.value) if last else 0
         return declared, last
-
-
-def _signature(one: Version) -> tuple[object, ...] | None:
-    """Return what two versions share if only routine separates them; None if the version must stay."""
-    if not one.create_revision or one.key.startswith(K3S_BOOTSTRAP_PREFIX):  # old Secrets need its old keys
-        return None
-    if one.lease or is_bookkeeping(one.key):
-        return (one.create_revision, bool(one.lease))
-    if one.key.startswith(REGISTRY_PREFIX) and (content := parse_object(one.value)):
-        with suppress(DecodeError):
-            return one.create_revision, content.is_terminating, content.is_managed or content.declaration()
-    return None

@@ -1,27 +1,43 @@
-"""The options of ``dqlite-py snapshot restore`` and ``history`` that concern keys."""
+"""The options of ``dqlite-py snapshot restore`` and ``history`` that concern keys, and the request that they make."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from functools import wraps
-from typing import Any, Final, NamedTuple
+import time
+from collections.abc import Callable, Iterator
+from functools import partial, wraps
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
 
-from dqlite_py.cli.key_restore.periods import Bound
-from dqlite_py.cli.snapshot_options import announce_time
+from dqlite_py.backup.restore import RestoreSource
+from dqlite_py.backup.revision_times import Bound
+from dqlite_py.backup.time_input import parse_time
+from dqlite_py.cli.endpoints import ClientTlsOptions
+from dqlite_py.cli.key_restore.request import KeyRestoreOptions, Request
+from dqlite_py.cli.service_backups import find_all_backups, is_default_directory
+from dqlite_py.cli.snapshot_options import IDENTITY_FILES_KEY, announce_time
+from dqlite_py.config.parsing import parse_unsigned_duration_s
 
 
 def _parse_bound(_context: click.Context, parameter: click.Parameter, text: str | None) -> Bound | None:
     try:
-        bound = None if text is None else Bound.parse(text)
+        bound = None if text is None else _bound_of(text.strip())
     except ValueError as error:
         raise click.UsageError(f"{parameter.opts[0]}: {error}, an age such as 90m, or a revision") from None
     if bound and bound.unix_s is not None:
         announce_time(parameter.opts[0], bound.unix_s)
     return bound
+
+
+def _bound_of(text: str) -> Bound:
+    """Parse a revision, an age such as ``2d`` or ``1h30m``, or a time. Raises ValueError."""
+    if re.fullmatch(r"[0-9]{1,18}", text):
+        return Bound(revision=int(text))
+    in_hours = re.sub(r"^([0-9]{1,6})d", lambda days: f"{int(days[1]) * 24}h", text)
+    age_s = parse_unsigned_duration_s(in_hours)
+    return Bound(parse_time(text) if age_s is None else time.time() - age_s)
 
 
 _SELECTION_OPTIONS: Final = (
@@ -63,29 +79,11 @@ _SELECTION_OPTIONS: Final = (
         help="File with a k3s server token, for encrypted Secrets. Can be repeated. This machine's is always used.",
     ),
 )
+_KEPT_OPTIONS: Final = ("directory", "endpoints", "cacert", "cert", "key", "token_files")
 _OF_OTHER_MODES: Final = (
     *("data_dir", "name", "peer_urls", "token", "token_file"),
     *("bump_revision", "mark_compacted", "database", "target"),
 )
-
-
-class KeyRestoreOptions(NamedTuple):
-    """The keys to restore, and how to treat them."""
-
-    namespaces: tuple[str, ...] = ()
-    objects: tuple[str, ...] = ()
-    prefixes: tuple[str, ...] = ()
-    since: Bound | None = None
-    before: Bound | None = None
-    replace: bool = False
-    dry_run: bool = False
-    yes: bool = False
-    token_files: tuple[str, ...] = ()
-
-    @property
-    def has_period(self) -> bool:
-        """Whether the user has given a period."""
-        return bool(self.since or self.before)
 
 
 def selection_options(function: Callable[..., None]) -> Callable[..., None]:
@@ -144,3 +142,32 @@ def _refuse(names: tuple[str, ...], reason: str) -> None:
     for parameter in context.command.params:
         if parameter.name in names and context.get_parameter_source(parameter.name) is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"{parameter.opts[-1]} {reason}")
+
+
+def request_of(
+    options: KeyRestoreOptions, backup: RestoreSource, directory: str, endpoints: str, tls: ClientTlsOptions
+) -> Request:
+    """Return the request of the running click command, whose SOURCE has been resolved to ``backup``."""
+    from dqlite_py.backup.key_history import Sources  # the other snapshot commands do not need that module
+
+    context, find = click.get_current_context(), partial(find_all_backups, directory, by_content=True)
+    sources = Sources(backup, backup.path == context.params["path"], find, not is_default_directory())
+    return Request(options, sources, endpoints, tls, tuple(_common_words(context)))
+
+
+def _common_words(context: click.Context) -> Iterator[str]:
+    for parameter in context.command.params:
+        name, flag = parameter.name or "", parameter.opts[-1]
+        if context.get_parameter_source(name) is not ParameterSource.COMMANDLINE:
+            continue
+        value = context.meta[IDENTITY_FILES_KEY] if name == "identities" else context.params[name]
+        if name in (*_KEPT_OPTIONS, "identities"):
+            yield from (word for one in ([value] if isinstance(value, str) else value) for word in (flag, one))
+        elif name == "user":  # the command then asks for the password
+            yield from (flag, value.partition(":")[0])
+        elif name == "timeline":
+            yield from (flag, f"{value:x}")
+        elif name == "insecure_skip_tls_verify":
+            yield flag
+    if path := context.params["path"]:
+        yield f"./{path}" if path.startswith("-") else path

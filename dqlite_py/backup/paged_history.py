@@ -1,4 +1,4 @@
-"""Reads of keys and their history, from a cluster or from a backup."""
+"""Paged reads of keys and their history, from a cluster or from a backup."""
 
 from __future__ import annotations
 
