@@ -136,7 +136,7 @@ class FileChecker:
     def _verify_encrypted_segment(self, name: str, path: str) -> None:
         digest = content_digest(_chunks(path))
         is_same = self._fingerprints.matches(name, "content", digest)
-        if is_same is None and not self._is_bucket:  # another member or an earlier release has written it
+        if is_same is None and not self._is_bucket:  # it has no recorded digest
             with storage.open_file(path) as file, storage.translate_read_errors(path):
                 if not encryption.is_encrypted(file.read(_CHUNK_BYTES)):
                     raise SnapshotRefused(reason=f"{path} is damaged: it is not an age file")

@@ -31,7 +31,7 @@ class HistoryMismatch(SnapshotRefused):
 class WriteChain:
     """Checks that each transaction was made on its database's previous write.
 
-    Entries of every release name that write, so this check also works without marks.
+    Every entry names that write, so this check also works without marks.
     """
 
     def __init__(self, start_index: int) -> None:

@@ -23,7 +23,7 @@ from dqlite_py.backup.snapshot_names import SnapshotName
 
 SCHEDULE_TRIGGER: Final = "schedule"
 BASE_TRIGGER: Final = "base"
-# Older versions saved one snapshot per member at each scheduled time. Those count as one.
+# A destination may have one snapshot per member for a scheduled time. Those count as one.
 _SAME_ROUND_S: Final = 30.0
 _EARLY_S: Final = 2.0  # the members' clocks differ
 _RUN_SHARE: Final = 1 / 3  # of a bounded archive, which expires in runs from one snapshot to the next

@@ -167,7 +167,7 @@ class TimelineReader:
     def _predecessor(self, segment: ArchiveSegment, adjacent: Sequence[ArchiveSegment]) -> ArchiveSegment | None:
         """Return a segment with the entry that ``segment`` continues, preferably an ``adjacent`` one.
 
-        If the marks do not decide, as in older archives, the segment that is nearest in time wins.
+        If the marks are absent or do not decide, the segment that is nearest in time wins.
         In a forked timeline, its period must also lead to that of ``segment`` without a break.
         """
         index, mark = segment.first_index - 1, segment.previous_mark
