@@ -6,7 +6,7 @@ import hashlib
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import Any
+from typing import Any, Final
 
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import OperationalError
@@ -15,6 +15,8 @@ from dqlite_py.session.server_errors import describe_failure
 from dqlite_py.session.transport import BACKUP_RPC, CallFailed
 from dqlite_py.sqltext import quote_identifier
 from dqlite_py.sqltext.server_objects import is_server_object
+
+_TABLES_QUERY: Final = "SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT GLOB '_dqlite_sqlite_*'"
 
 
 async def download_database(
@@ -45,9 +47,12 @@ async def download_database(
 
 
 def drop_internal_tables(path: str) -> None:
-    """Drop the server's own tables from a downloaded database file. A member of the previous release sends them."""
+    """Drop the server's own tables from a downloaded database file. A member of the previous release sends them.
+
+    The table that names the SQLite version stays: without it, a restore would keep another version's indexes.
+    """
     # If the local SQLite is too old to read the file, the internal tables remain.
     with suppress(sqlite3.DatabaseError), closing(sqlite3.connect(path)) as connection:
-        tables = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
+        tables = connection.execute(_TABLES_QUERY).fetchall()
         for name in filter(is_server_object, (name for (name,) in tables)):
             connection.execute(f"DROP TABLE {quote_identifier(name)}")

@@ -14,6 +14,7 @@ import pytest
 from dqlite_py.errors import DatabaseNotFound, NoLeader, TooManyRequests
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
+from dqlite_py.session.backup import drop_internal_tables
 from dqlite_py.sql.restore import MAX_UPLOADS, UPLOAD_IDLE_TIMEOUT_S
 from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.user_sql.restore import PREPARED_FILE, UPLOAD_FILE, RestoreImage
@@ -371,7 +372,9 @@ def test_the_backup_of_a_leader_with_an_older_sqlite_keeps_its_values_and_gets_c
     script = """CREATE TABLE t(a, b AS (a || '') STORED UNIQUE); CREATE INDEX i ON t(lower(a));
         INSERT INTO t VALUES (0.1 + 0.2), (1.5); CREATE TABLE "_dqlite_sqlite_3.50.4"(empty)"""
     run_on_older("import sys, apsw; apsw.Connection(sys.argv[1]).execute(sys.argv[2])", str(tmp_path / "db"), script)
+    drop_internal_tables(str(tmp_path / "db"))  # as the client does with its download
     connection = prepared((tmp_path / "db").read_bytes())
+    assert connection.execute("SELECT count(*) FROM t INDEXED BY i WHERE lower(a) = lower(0.1 + 0.2)").get == 1
     assert connection.execute("SELECT b FROM t ORDER BY rowid").fetchall() == [("0.3",), ("1.5",)]
     assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
