@@ -206,6 +206,14 @@ def _blob_to_array(value: Any) -> list[int]:
     return list(value)
 
 
+class _Key(str):
+    """A key that equals no other, so that an object keeps a pair for each of several columns with one name."""
+
+    __slots__ = ()
+    __hash__ = object.__hash__
+    __eq__ = object.__eq__
+
+
 class JsonWriter:
     """Encodes SQL results as compact or indented JSON.
 
@@ -252,8 +260,10 @@ class JsonWriter:
         ``depth`` is the nesting level of the array. Each row is an array of values or, if column
         ``names`` are given, an object with those keys.
         """
-        shown = [dict(zip(names, row, strict=True)) for row in rows] if names else rows
-        if self._pretty:
+        has_repeated_names = len(set(names)) < len(names)
+        keys = list(map(_Key, names)) if has_repeated_names else names
+        shown = [dict(zip(keys, row, strict=True)) for row in rows] if keys else rows
+        if self._pretty or has_repeated_names:  # orjson accepts only plain strings as keys
             lines = (self.line_break(depth + 1) + self.encode_value(one, depth + 1) for one in shown)
             return ",".join(lines).encode()
         text = orjson.dumps(shown, default=self._encode_blob)
@@ -357,7 +367,7 @@ def _head(writer: JsonWriter, names: Sequence[str], types: Sequence[str], associ
     """
     depth = RowsWriter.RESULT_DEPTH
     if associative:
-        head, field = writer.encode_field("types", dict(zip(names, types, strict=True)), depth), "rows"
+        head, field = writer.encode_field("types", dict(zip(map(_Key, names), types, strict=True)), depth), "rows"
     else:
         head = f"{writer.encode_field('columns', names, depth)},{writer.encode_field('types', types, depth)}"
         field = "values"

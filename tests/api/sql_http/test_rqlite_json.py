@@ -141,12 +141,19 @@ def test_long_byte_arrays_are_written_in_chunks(pretty: bool) -> None:
 def test_encoding_in_parts_does_not_change_the_output(pretty: bool, blob_array: bool, associative: bool) -> None:
     text = "".join(map(chr, range(256))) + "Infinity null \u2028\U0001f600"
     rows = [[text * 200, bytes(range(256)) * 200, text, 1], [1e999, b"a" * 64, b"b" * 65, None], ["", b"", "", 0]]
-    # An associative row loses the first of two columns with one name.
     columns = [*(pb.Column(name=name) for name in (text, "b", text)), pb.Column(name="c", declared_type="BOOLEAN")]
     writer = JsonWriter(pretty=pretty, blob_array=blob_array)
     whole, in_parts = (RowsWriter(writer, columns, associative=associative) for _ in range(2))
     for _ in range(2):
         assert b"".join(in_parts.encode_rows(rows, LARGE_BYTES)) == b"".join(whole.encode_rows(rows, 0))
+
+
+@pytest.mark.parametrize("pretty", [False, True])
+def test_an_associative_row_has_a_pair_for_each_column_of_one_name(pretty: bool) -> None:
+    _, text = written([[7001, "a", 1e999]], [pb.Column(name="id")] * 3, pretty=pretty, associative=True)
+    result = dict(json.loads(text, object_pairs_hook=list))
+    assert result["types"] == [("id", "integer"), ("id", "text"), ("id", "real")]
+    assert result["rows"] == [[("id", 7001), ("id", "a"), ("id", 1e999)]]
 
 
 def test_no_number_is_lost() -> None:
