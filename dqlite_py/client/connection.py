@@ -23,7 +23,7 @@ from dqlite_py.client.progress import with_progress_handler
 from dqlite_py.client.tracing import trace_statement
 from dqlite_py.pb.sql_pb2 import Function
 from dqlite_py.session import backup, exceptions, forks
-from dqlite_py.session.restore import temporary_database_copy
+from dqlite_py.session.restore import refuse_empty_file, temporary_database_copy
 from dqlite_py.session.rows import NO_ROWS, Description, ResultSet, Row
 from dqlite_py.session.session import Session
 from dqlite_py.session.settings import Settings
@@ -461,6 +461,7 @@ class Connection(ConnectionProperties):
         if self.in_transaction:
             raise exceptions.ProgrammingError("cannot restore inside a transaction: commit or roll back first")
         with temporary_database_copy(source) as path:
+            self.run(refuse_empty_file(source, self.session.queries))
             self.run(self.session.restore(path, told))
 
     @contextmanager

@@ -19,7 +19,9 @@ from dqlite_py.session.failover import (
     FailoverClient,
     Idempotency,
 )
+from dqlite_py.session.queries import QueryRunner
 from dqlite_py.session.server_errors import describe_failure
+from dqlite_py.session.settings import Consistency
 from dqlite_py.session.transport import TRANSIENT_CODES, CallFailed, CallMetadata, CallStream, RpcMethod, Transport
 
 Request = sql_pb2.RestoreRequest
@@ -31,6 +33,8 @@ CHUNKS_IN_FLIGHT: Final = 8
 MAX_ATTEMPTS: Final = 5  # each uploads the whole file
 SOURCE_LOCK_TIMEOUT_S: Final = 10.0  # to wait for a source that another connection has locked
 _JOURNAL_SUFFIXES: Final = ("-wal", "-journal")
+_ANY_TABLE_QUERY: Final = """SELECT name FROM sqlite_schema
+    WHERE name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '_dqlite_*' LIMIT 1"""
 
 
 # --- the source ---------------------------------------------------------------------------------
@@ -55,6 +59,21 @@ def temporary_database_copy(source: RestoreSource) -> Iterator[str]:
             reason = getattr(error, "strerror", None) or error
             raise exceptions.DatabaseError(f"cannot read {which}: {reason}") from error
         yield copy
+
+
+async def refuse_empty_file(source: RestoreSource, queries: QueryRunner) -> None:
+    """Raise DatabaseError if ``source`` is a file of 0 bytes, and the database of ``queries`` has tables.
+
+    SQLite takes such a file for an empty database, but usually a failed copy has left it.
+    """
+    if isinstance(source, sqlite3.Connection) or os.path.getsize(source):  # noqa: ASYNC240 - restores block
+        return
+    with closing(await queries.run_internal(_ANY_TABLE_QUERY, Consistency())) as tables:
+        if await tables.fetch():
+            raise exceptions.DatabaseError(
+                f"{source} is empty, so restoring it would erase all tables. "
+                "To clear the database, drop it and create it again"
+            )
 
 
 def _copy_connection(source: sqlite3.Connection, copy: str) -> None:
