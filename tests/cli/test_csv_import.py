@@ -1,197 +1,229 @@
-"""The CSV reader keeps an ambiguous number, quote or encoding as it is, or refuses it with its line."""
+"""The CSV reader stores each cell without a guess, or refuses the file with the cell's line."""
 
 from __future__ import annotations
 
-import tracemalloc
+import csv
+import sqlite3
+from contextlib import closing
+from decimal import Decimal
+from io import BytesIO, StringIO
 from itertools import permutations
-from pathlib import Path
+from random import Random
+from typing import Any
 
 import click
 import pytest
 
-from dqlite_py.cli.shell import csv_numbers
-from dqlite_py.cli.shell.csv_import import inspect_csv
+from dqlite_py.cli.shell.csv_import import CsvFile, inspect_csv
 
 
-def second_column(directory: Path, content: str | bytes, declared: str = "") -> tuple[str, list[str | None]]:
-    """Return the type and the values of a file's column ``b``, for a new table unless ``declared`` is given."""
-    path = directory / "sheet.csv"
-    path.write_bytes(content.encode() if isinstance(content, str) else content)
-    sheet = inspect_csv(str(path), {"a": "TEXT", "b": declared} if declared else {})
-    return sheet.column_types[1], [values[1] for _, values in sheet.values(lambda _: None)]
+def imported(content: str | bytes, declared: str = "", **options: Any) -> list[tuple[Any, ...]]:
+    """Return what SQLite stores for a file. The table is new, unless ``declared`` is the type of its column ``b``."""
+    file = BytesIO(content.encode() if isinstance(content, str) else content)
+    file.name = "sheet.csv"
+    sheet = CsvFile(file, **options)
+    inspect_csv(sheet, "t", {"a": "TEXT", "b": declared} if declared else {})
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute(sheet.create_table_sql("t"))
+        marks = ", ".join("?" * len(sheet.column_names))
+        database.executemany(f"INSERT INTO t VALUES ({marks})", (values for _, values in sheet.values()))
+        return database.execute("SELECT * FROM t").fetchall()
+
+
+def second_column(content: str | bytes, declared: str = "", **options: Any) -> list[Any]:
+    return [row[1] for row in imported(content, declared, **options)]
+
+
+def refusal(content: str | bytes, declared: str = "", **options: Any) -> str:
+    with pytest.raises(click.ClickException) as raised:
+        imported(content, declared, **options)
+    return raised.value.message
+
+
+def file_of(cells: Any, separator: str = ",") -> str:
+    text = StringIO()
+    csv.writer(text, delimiter=separator).writerows([("a", "b"), *(("x", cell) for cell in cells)])
+    return text.getvalue()
+
+
+# --- numbers --------------------------------------------------------------------------------------
+@pytest.mark.parametrize(
+    "cells",
+    [
+        "9.5 100.25 0.30000000000000004",
+        "9.50 100.25 7",
+        "3.10 3.11",
+        "7 9.0 8.25",
+        "1e-05 1.5E-07 -2.5",
+        "1.000000000000000056e-01 2.500000000000000000e+00",
+        "+1.5 -.5",
+        "900 3.100",
+        f"{2**63 - 1} -1",
+    ],
+)
+def test_a_new_column_is_numeric_if_one_format_writes_its_cells_back(cells):
+    expected = [int(cell) if cell.isdecimal() else float(cell) for cell in cells.split()]
+    assert second_column(file_of(cells.split())) == expected
+
+
+@pytest.mark.parametrize(
+    "cells",
+    ["3.9 3.10", "9.5 9.50", "7 7.0", "7 7.00", "0.0 -0.0", "0 -0", "1e-05 0.00001", "1,5 2.5", "1.001,5 1001,5"],
+)
+def test_another_mixture_is_refused_with_two_cells_and_both_choices(cells):
+    for order in permutations(cells.split()):
+        message = refusal(file_of(order, ";"))
+        assert all(f"{cell!r} in line {line}" in message for line, cell in enumerate(order, 2))
+        assert all(f'CREATE TABLE "t" ("a" TEXT, "b" {kind});' in message for kind in ("REAL", "TEXT"))
+        assert second_column(file_of(order, ";"), "TEXT") == list(order)
+        assert second_column(file_of(order, ";"), "REAL")[0] == float(
+            order[0].replace(".001,", "001,").replace(",", ".")
+        )
+
+
+@pytest.mark.parametrize("cell", ["3.14159265358979323846264", "1e+999", "9007199254740993", "9" * 5000], ids=len)
+def test_a_number_that_a_float_rounds_is_refused_beside_floats(cell):
+    assert "line 2: " in refusal(file_of([cell, "1.5"]))
+
+
+@pytest.mark.parametrize("cell", ["007", "+4930123", "12E3", "1٢", "01.02.2024", "n/a", "1,200", "$5", str(2**63)])
+def test_a_code_or_a_word_makes_a_new_column_text(cell):
+    assert second_column(file_of(["15", cell])) == ["15", cell]
+
+
+@pytest.mark.parametrize("declared", ["INTEGER", "BIGINT", "REAL", "DECIMAL(9,2)"])
+def test_an_existing_numeric_column_takes_only_numbers(declared):
+    assert second_column(file_of(["01", " +5 ", "", "1.5", "1.50", "1e3"]), declared) == [1, 5, None, 1.5, 1.5, 1000]
+    for cell in ("1,200", "1,5", "n/a", "$5", "1 200", "1_000", "nan", str(2**63 + 1)):
+        assert f"line 3: {cell!r} in the column 'b'" in refusal(file_of(["3", cell]), declared)
+
+
+@pytest.mark.parametrize("declared", ["DATE", "BOOLEAN", "INTERVAL", "POINT", "VARCHAR(9)"])
+def test_other_existing_columns_take_text(declared):
+    assert second_column(file_of(["2024-01-31", "true"]), declared) == ["2024-01-31", "true"]
 
 
 @pytest.mark.parametrize(
     ("content", "values"),
     [
-        ("a,b\nx,2.500\ny,1.125\n", ["2.500", "1.125"]),
-        ("a,b\nx,900\ny,3.100\n", ["900", "3.100"]),
-        ('a,b\n"1,2",1.234\ny,2.345\n', ["1.234", "2.345"]),
-        ("a;b\nx;2.500\ny;0.125\n", ["2.500", "0.125"]),
-        ("a;b\nx;2,500\ny;1.234,5\n", ["2.500", "1234.5"]),
-        ("a;b\n0,5;2,500\n", ["2.500"]),
-        ("a\tb\nx\t1e-05\ny\t1.5E3\n", ["1e-05", "1.5E3"]),
-        ("1,5;2,5\r3,5;4,5\r", ["2.5", "4.5"]),
+        ("a,b\nx,2.500\ny,1.125\n", [2.5, 1.125]),
+        ("a\tb\nx\t2.500\ny\t1.125\n", [2.5, 1.125]),
+        ("a\tb\n0.5\t2\n1.5\t1.125\n", [2, 1.125]),
+        ('a,b\n"1,2",1.234\ny,2.345\n', [1.234, 2.345]),
+        ("a;b\nx;2.500\ny;0.125\n", [2.5, 0.125]),
+        ("a;b\nx;2,125\ny;1.234,5\n", [2.125, 1234.5]),
+        ("a;b\n0,5;2,500\n", [2.5]),
     ],
 )
-def test_a_mark_is_decimal_if_the_file_shows_it(tmp_path, content, values):
-    assert second_column(tmp_path, content) == ("REAL", values)
+def test_a_mark_is_decimal_if_the_file_shows_it(content, values):
+    assert second_column(content) == second_column(content, "REAL") == values
 
 
 @pytest.mark.parametrize(
     ("content", "cell"),
     [
         ("a;b\nx;7\ny;3.125\n", "3.125"),
+        ("a;b\nx;\ny;2.500\n", "2.500"),
+        ("a;b\nx;\ny;2,500\n", "2,500"),
         ("a;b\nx;0.5\ny;3,125\n", "3,125"),
         ("a;b\nx;9,5\ny;-3.125\n", "-3.125"),
-        ("a\tb\n0,5\t7\ny\t3.125\n", "3.125"),
+        ("a\tb\n0,5\t7\n1,5\t3.125\n", "3.125"),
         ("a\tb\nx\t900\ny\t3.100\n", "3.100"),
         ('a,b\n"0,5",900\n"1,5",3.100\n', "3.100"),
-        ("a,b\nx,1.000.000\ny,3.125\n", "3.125"),
     ],
 )
-def test_a_possible_thousands_separator_is_kept_or_refused(tmp_path, content, cell):
-    for declared in ("", "VARCHAR(9)"):
-        kind, values = second_column(tmp_path, content, declared)
-        assert (kind, values[1]) == (declared or "TEXT", cell)
-    for declared in ("REAL", "INTEGER", "MONEY"):
-        with pytest.raises(click.ClickException, match=f"line 3: {cell}"):
-            second_column(tmp_path, content, declared)
+def test_a_possible_thousands_separator_needs_a_text_column(content, cell):
+    assert second_column(content, "TEXT")[1] == cell
+    for declared in ("", "REAL", "INTEGER", "MONEY"):
+        assert f"line 3: {cell!r}" in refusal(content, declared)
 
 
-@pytest.mark.parametrize(
-    "cell",
-    ["007", "+4930123", "+1.125", "12E3", "1e999", "123456789012345678", "9" * 5000, "1٢", "01.02.2024"],
-    ids=len,
-)
-def test_a_cell_that_a_float_would_alter_makes_its_column_text(tmp_path, cell):
-    assert second_column(tmp_path, f"a,b\nx,{cell}\ny,1.5\n") == ("TEXT", [cell, "1.5"])
+SPELLINGS = ["{!r}", "{:.0f}", "{:.1f}", "{:.2f}", "{:.3f}", "{:+.1f}", "{:g}", "{:.2e}", "{:.17g}", "{:.20f}"]
+NUMBERS = [0.0, -0.0, 0.3, 0.1 + 0.2, 3.1, 3.9, 7.0, 9.5, -2.5, 10.0, 100.25, 1250.0, 1e-5, 2.0**53, 2.0**53 + 2]
 
 
-def test_an_integer_column_takes_64_bits_and_no_more(tmp_path):
-    assert second_column(tmp_path, f"a,b\nx,{2**63 - 1}\n")[0] == "INTEGER"
-    with pytest.raises(click.ClickException, match=f"line 2: {2**63}"):
-        second_column(tmp_path, f"a,b\nx,{2**63}\n", "BIGINT")
+@pytest.mark.parametrize("seed", range(3))
+def test_an_import_merges_no_cells_and_its_numbers_sort_as_numbers(seed):
+    random, accepted = Random(seed), 0
+    for _ in range(400):
+        separator, spellings = random.choice(",;\t"), random.choices(SPELLINGS, k=random.randint(1, 2))
+        numbers = random.choices([*random.sample(NUMBERS, 3), random.uniform(-99, 99)], k=random.randint(2, 6))
+        cells = [random.choice(spellings).format(number) for number in numbers]
+        cells += [str(2**53 + 1)] * (random.random() < 0.1)
+        mark = random.choice(".,") if separator == ";" else "."
+        try:
+            stored = second_column(file_of([cell.replace(".", mark) for cell in cells], separator))
+        except click.ClickException:
+            continue
+        accepted += 1
+        assert len(set(stored)) == len(set(cells)), cells
+        assert all(isinstance(value, int | float) for value in stored), cells
+        assert [cell for _, cell in sorted(zip(stored, cells, strict=True))] == sorted(cells, key=Decimal)
+    assert 150 < accepted < 400
+
+
+# --- headers --------------------------------------------------------------------------------------
+def test_a_first_row_with_numbers_needs_an_option():
+    content = "country,2024\nPeru,10\n"
+    assert all(option in refusal(content) for option in ("line 1", "--header", "--no-header"))
+    assert imported(content, header=True) == [("Peru", 10)]
+    assert imported(content, header=False) == [("country", 2024), ("Peru", 10)]
+
+
+def test_an_existing_table_needs_its_column_names_or_an_option():
+    assert "--no-header" in refusal("name,size\nx,y\n", "TEXT")
+    assert imported("1,5;2,5\r3,5;4,5\r", "REAL", header=False) == [("1,5", 2.5), ("3,5", 4.5)]
+
+
+@pytest.mark.parametrize("declared", ["", "TEXT"])
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+@pytest.mark.parametrize("title", ["Stock\n", "Stock{0}\n{0}\n", "Stock\n\nMarch\n", "Stock, March\n", "Stock{0}May\n"])
+def test_a_title_above_the_header_is_named(title, separator, declared):
+    message = refusal(title.format(separator) + file_of([1, 2], separator), declared)
+    assert all(part in message for part in ("title", "Stock", "line 1"))
+
+
+@pytest.mark.parametrize("content", ["a,b\nx,1\na,b\ny,2\n", "a,b\nx,n/a\ny,2\nz,3\n"])
+def test_a_row_that_looks_like_a_header_needs_an_option(content):
+    assert "--header" in refusal(content)
+    assert len(imported(content, header=True)) == 3
+
+
+def test_a_single_column_may_contain_separators():
+    assert imported("tags\na;b\nc\nd\n") == [("a;b",), ("c",), ("d",)]
+    assert imported("tags\na;b\nc;d\n", header=True) == [("a;b",), ("c;d",)]
+
+
+# --- quotes and encodings -------------------------------------------------------------------------
+@pytest.mark.parametrize("separator", ["\t", "|"])
+@pytest.mark.parametrize("titles", [['"Low" live', '"Quay"'], ['"Low', 'A 7" disc'], ['"Low, live', "b, c", "d, e"]])
+def test_quotes_are_text_if_only_that_gives_rows_of_equal_width(titles, separator):
+    assert second_column(f"a{separator}b\n" + "".join(f"1{separator}{title}\n" for title in titles)) == titles
 
 
 @pytest.mark.parametrize(
     "content",
     [
-        'a\tb\n1\t"Low\n2\tA 7" disc\n',
         'a\tb\n1\t"Low\n2\tDisc 7"\n',
         'a|b\n1|"Low\n2|Disc 7"\n',
-        'a\tb\n1\t"Low" live\n',
+        'a\tb\n1\t"Low" live\n2\n',
         'a,b\n1,"Low" live\n',
         b"a,b\n1,caf\xe9\n2,caf\xc3\xa9\n",
         b"a,b\n1,caf\xc3",
+        b"a,b\n" + bytes(8),
     ],
 )
-def test_a_doubtful_quote_or_encoding_is_refused_with_its_line(tmp_path, content):
-    with pytest.raises(click.ClickException, match=r"sheet\.csv: line 2: "):
-        second_column(tmp_path, content)
+def test_a_doubtful_quote_or_encoding_is_refused_with_its_line(content):
+    assert refusal(content).startswith("sheet.csv: line 2: ")
 
 
-def test_quotes_and_line_ends_in_cells_are_kept(tmp_path):
-    content = 'a\tb\r\n1\tA 7" disc\r\n2\t"two\r\n""lines"""\r\n'
-    assert second_column(tmp_path, content) == ("TEXT", ['A 7" disc', 'two\r\n"lines"'])
+@pytest.mark.parametrize("text", ['A 7" disc', 'two\r\n"lines"', "if ready:\n\tstart()\nstop()"])
+def test_quotes_tabs_and_line_ends_in_quoted_cells_are_kept(text):
+    assert second_column(file_of([text], "\t")) == [text]
 
 
-@pytest.mark.parametrize("content", ["a;b\nx;3,125\ny;7\n", "a;b\nx;3,125\ny;2,500\n", "a;b\nx;3.125\ny;2.500\n"])
-def test_a_fractional_column_settles_a_mark_that_no_other_cell_contradicts(tmp_path, content):
-    assert second_column(tmp_path, content)[0] == "TEXT"
-    assert second_column(tmp_path, content, "DECIMAL(9,3)")[1][0] == "3.125"
-    (note,) = inspect_csv(str(tmp_path / "sheet.csv"), {"a": "TEXT", "b": "REAL"}).notes
-    assert "line 2" in note
-    with pytest.raises(click.ClickException, match="line 2"):
-        second_column(tmp_path, content, "INTEGER")
-
-
-def test_a_quoted_cell_with_tabs_and_lines_is_kept_unless_they_form_rows(tmp_path):
-    code = "if ready:\n\tstart()\nstop()"
-    assert second_column(tmp_path, f'a\tb\n1\t"{code}"\n') == ("TEXT", [code])
-    (note,) = inspect_csv(str(tmp_path / "sheet.csv"), {}).notes
-    assert "line 2" in note
-
-
-@pytest.mark.parametrize(
-    ("name", "cells", "expected"),
-    [
-        ("b", "7 7.00 8.25", "REAL"),
-        ("b", "7 7.0 8.25", "REAL"),
-        ("b", "2.5 2.50 3.05", "REAL"),
-        ("b", "2.5 2.50 -1", "REAL"),
-        ("conversion", "7 7.0", "REAL"),
-        ("UNIT_PRICES", "2.5 2.50", "REAL"),
-        ("release fee", "2.5 2.50", "REAL"),
-        ("b", "3.1 3.10 4", "TEXT"),
-        ("OSVersion", "22.04 22.1 22.10", "TEXT"),
-        ("price list version", "2 2.0", "TEXT"),
-    ],
-)
-def test_two_spellings_of_a_number_stay_text_only_if_they_may_be_versions(tmp_path, name, cells, expected):
-    for order in permutations(cells.split()):
-        content = f"a,{name}\n" + "".join(f"x,{cell}\n" for cell in order)
-        assert second_column(tmp_path, content) == (expected, list(order))
-
-
-@pytest.mark.parametrize(
-    ("name", "cell", "expected"),
-    [("pythonVersion", "3.10", "TEXT"), ("version", "3.0", "REAL"), ("firmware_size", "3.10", "REAL")],
-)
-def test_a_column_that_is_named_version_keeps_a_final_zero_that_counts(tmp_path, name, cell, expected):
-    assert second_column(tmp_path, f"a,{name}\nx,{cell}\ny,3.9\n") == (expected, [cell, "3.9"])
-
-
-def test_a_value_that_was_rounded_to_negative_zero_stays_a_number(tmp_path):
-    assert second_column(tmp_path, "a,b\nx,0.0\ny,-0.0\nz,-1.5\n")[0] == "REAL"
-
-
-def test_the_columns_of_a_wide_file_share_the_memory_for_comparing_numbers(tmp_path, monkeypatch):
-    monkeypatch.setattr(csv_numbers, "MAX_REMEMBERED_NUMBERS", 1000)
-    lines = [[f"c{column}" for column in range(100)], *([f"{row}.5"] * 100 for row in range(400))]
-    (tmp_path / "wide.csv").write_text("\n".join(map(",".join, lines)))
-    tracemalloc.start()
-    try:
-        inspect_csv(str(tmp_path / "wide.csv"), {})
-        _, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak_bytes < 3 << 20
-
-
-def inspect_cells(directory, name, cells, columns=()):
-    path = directory / "sheet.csv"
-    path.write_text(f"a;{name}\n" + "".join(f"x;{cell}\n" for cell in cells))
-    return inspect_csv(str(path), dict(columns))
-
-
-@pytest.mark.parametrize(
-    ("name", "cells", "kind", "parts"),
-    [
-        ("code", ["250.1", "250.01", "250.10"], "REAL", ["'250.10' in line 4 as 250.1", "'250.1' and '250.10'"]),
-        ("tax_code", ["7.20", "7.1", "7.10"], "REAL", ["'7.20' in line 2 as 7.2", "'7.1' and '7.10'"]),
-        ("python", ["3.9", "3.10"], "REAL", ["'3.10' in line 3 as 3.1"]),
-        ("section", ["4", "4.0"], "REAL", ["'4' in line 2 as 4.0", "'4' and '4.0'"]),
-        ("Betrag", ["1,5", "1,50"], "REAL", ["'1,5' in line 2 as 1.5", "'1,5' and '1,50'"]),
-        ("count", ["0", "-0"], "INTEGER", ["'-0' in line 3 as 0", "'0' and '-0'"]),
-        ("serial", ["9007199254740992", "9007199254740993", " 3"], "INTEGER", ["' 3' in line 4 as 3"]),
-        ("price", ["9.5", "", "0.25", "9.5", "1e-05"], "REAL", []),
-        ("count", ["1", "", "-7"], "INTEGER", []),
-        ("section", ["4.1", "4.10"], "TEXT", []),
-        ("gdp_revision", ["0.0", "-0.0"], "TEXT", []),
-        ("note", ["1.50", "nan", "9" * 400, "²"], "TEXT", []),
-    ],
-)
-def test_the_types_are_frozen_and_the_first_altered_cell_is_named(tmp_path, name, cells, kind, parts):
-    sheet = inspect_cells(tmp_path, name, cells)
-    assert (sheet.column_types[1], len(sheet.warnings)) == (kind, bool(parts))
-    for warning in sheet.warnings:
-        assert all(part in warning for part in [repr(name), *parts])
-        assert ("equal" in warning) == (len(parts) == 2)
-    assert not inspect_cells(tmp_path, name, cells, {"a": "TEXT", name: "TEXT"}).warnings
-
-
-def test_a_warning_admits_that_not_all_cells_were_compared(tmp_path, monkeypatch):
-    monkeypatch.setattr(csv_numbers, "MAX_REMEMBERED_NUMBERS", 2)
-    (warning,) = inspect_cells(tmp_path, "price", ["1.5", "2.5", "2.50"]).warnings
-    assert "may have" in warning
+@pytest.mark.parametrize(("encoding", "name"), [("cp1250", "Łódź"), ("cp1252", "Köln"), ("shift_jis", "東京")])
+def test_a_code_page_must_be_named(encoding, name):
+    content = file_of([name]).encode(encoding)
+    assert all(part in refusal(content) for part in ("line 2", "--encoding"))
+    assert second_column(content, encoding=encoding) == [name]

@@ -25,6 +25,7 @@ from prompt_toolkit.document import Document
 from dqlite_py.cli.shell import csv_import
 from dqlite_py.cli.shell.batches import MAX_BATCH_CHARACTERS
 from dqlite_py.cli.shell.dot_commands import DOT_COMMANDS
+from dqlite_py.cli.shell.formats import format_table
 from dqlite_py.cli.shell.prompt import SqlCompleter
 from dqlite_py.cli.shell.splitter import split_input
 from dqlite_py.client import Connection
@@ -170,7 +171,7 @@ def test_sql_that_windows_saved_is_read(service: FakeSql, database: str, tmp_pat
     path = tmp_path / "saved.sql"
     path.write_bytes(text.encode(encoding))
     query = "SELECT name FROM drink WHERE name LIKE 'caf%'"
-    assert sql(service, database, "-list", "-c", f".read {path}", "-c", query).stdout == "café\n"
+    assert sql(service, database, "-list", f".read --encoding cp1252 {path}", query).stdout == "café\n"
     with path.open("rb") as raw:
         command = [sys.executable, "-m", "dqlite_py", *arguments_for(service, database)]
         ended = subprocess.run(command, stdin=raw, capture_output=True, timeout=60, check=False)
@@ -228,6 +229,8 @@ def test_the_first_error_ends_a_pipe_with_its_line(service: FakeSql, database: s
         (("nowhere", "-c", "SELECT 1"), "no such database: 'nowhere'; pass --create"),
         (("-c", ".mode loud"), "table, csv"),
         (("-c", ".import one"), "usage: .import FILE TABLE"),
+        (("-c", ".read --encodin=x a.sql"), "--encodin"),
+        (("-c", f".read --encoding=klingon {__file__}"), "unknown encoding klingon"),
         (("-c", ".dance"), "unknown command .dance"),
         (("-c", ".drop etcd"), "etcdctl del"),
         (("-c", ".quota etcd 5"), "--quota-backend-bytes"),
@@ -266,11 +269,23 @@ def test_a_transaction_may_span_lines_of_a_pipe(service: FakeSql, database: str)
     assert json.loads(printed.stdout) == [{"n": 2}]
 
 
-def test_an_unfinished_transaction_is_rolled_back_with_a_warning(service: FakeSql, database: str) -> None:
-    printed = sql(service, database, "-c", "BEGIN", "-c", "DELETE FROM drink")
-    assert printed[:2] == (0, "")
-    assert "COMMIT" in printed[2]
+@pytest.mark.parametrize("last", ["SELECT 1 WHERE 0", ".quit", ".open {}", ".create unborn"])
+def test_discarded_writes_exit_with_code_1(service: FakeSql, database: str, last: str) -> None:
+    script = ["BEGIN;", "DELETE FROM drink;", last.format(database)]
+    for printed in (sql(service, database, *script), sql(service, database, typed="\n".join(script))):
+        assert (printed.returncode, "COMMIT" in printed.stderr) == (1, True)
     assert sql(service, database, "-list", "SELECT count(*) FROM drink") == (0, "2\n", "")
+    assert "unborn" not in sql(service, "-c", ".databases").stdout
+
+
+def test_only_a_terminal_gets_truncated_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    for is_terminal, shown in ((False, "x" * 300), (True, "x" * 199 + "…")):
+        monkeypatch.setattr(sys.stdout, "isatty", lambda is_terminal=is_terminal: is_terminal)
+        assert list(format_table(["a"], iter([("x" * 300,)]), False)) == [shown]
+
+
+def test_json_has_a_pair_for_each_column_of_one_name(service: FakeSql, database: str) -> None:
+    assert sql(service, database, "-m", "json", "SELECT 1 AS id, 2 AS id").stdout == '[{"id": 1, "id": 2}\n]\n'
 
 
 def test_a_dump_recreates_the_same_database(service: FakeSql, database: str) -> None:
@@ -351,7 +366,8 @@ def test_a_restore_replaces_a_database_or_changes_nothing(service: FakeSql, data
     assert "SQLite" in sql(service, database, "-c", f'.restore "{path}"').stderr
     assert sql(service, database, "-c", ".dump").stdout == before
     path.write_bytes(b"")
-    assert sql(service, database, "-c", f'.restore "{path}"', "-c", ".tables").stdout == ""
+    assert "is empty" in sql(service, database, "-c", f'.restore "{path}"').stderr
+    assert sql(service, database, "-c", ".dump").stdout == before
 
 
 def test_csv_is_imported_into_a_table(service: FakeSql, database: str, tmp_path: Path) -> None:
@@ -359,7 +375,7 @@ def test_csv_is_imported_into_a_table(service: FakeSql, database: str, tmp_path:
     path.write_text('name,id\n"two\nlines",10\n\nale,11\n\n')
     printed = sql(service, database, "-c", f".import {path} drink", "-c", f".import {path} fresh")
     assert printed.stderr == (
-        '2 lines imported\n2 lines imported; created the table with columns "name" TEXT, "id" INTEGER\n'
+        '2 lines imported\n2 lines imported; ran CREATE TABLE "fresh" ("name" TEXT, "id" INTEGER)\n'
     )
     query = "SELECT group_concat(name) FROM drink JOIN fresh USING (name) WHERE drink.id > 9"
     assert "two\\nlines,ale" in sql(service, database, "-c", query).stdout
@@ -374,27 +390,30 @@ PLAIN_CELLS = ["-5", "+49 (170) 12", "@ann", "a=1", "'tis", ""]
 
 
 @pytest.mark.parametrize(
-    ("content", "remark"),
+    ("content", "option", "remark"),
     [
-        (b'\xef\xbb\xbfid,name,price\r\n5,"a;b",1.5\r\n007,x,\r\n', "TEXT"),
-        (b"sep=;\r\nid;name;price\r\n5;a,b;1.5\r\n\r\n;;\r\n6;x;\r\n", "separated by semicolons"),
-        ("id\tname\tprice\n5\tä\t2\n6\tx\t\n".encode("utf-16"), "separated by tabs; in utf-16"),
-        ("id,name,price\n5,ä,2\n6,x\n".encode("utf-16-le"), "in utf-16-le"),
-        ("id;name;price;\n5;ä;2;\n6;x;;\n".encode("cp1252"), "semicolons; in cp1252"),
-        (b"5,a,1.5\n6,x,\n", "no header row"),
-        (b"id,name,price\n5,a\0b,1.5\n  \n6,x,\n", "created the table"),
+        (b'\xef\xbb\xbfid,name,price\r\n5,"a;b",1.5\r\n007,x,\r\n', "", "TEXT"),
+        (b"sep=;\r\nid;name;price\r\n5;a,b;1.5\r\n\r\n;;\r\n6;x;\r\n", "", "separated by semicolons"),
+        ("id\tname\tprice\n5\tä\t2\n6\tx\t\n".encode("utf-16"), "", "separated by tabs"),
+        ("id,name,price\n5,ä,2\n6,x\n".encode("utf-16-le"), "--encoding=utf-16le", "fewer cells"),
+        ("id;name;price;\n5;ä;2;\n6;x;;\n".encode("cp1252"), "--encoding windows-1252", "semicolons"),
+        (b"5,a,1.5\n6,x,\n", "--no-header", "column3"),
+        (b"id,name,price,2024\n5,a,1.5,1\n6,x,,1\n", "--header", '"2024" INTEGER'),
+        (b"id,name,price\n5,a\0b,1.5\n  \n6,x,\n", "", "CREATE TABLE"),
     ],
 )
 def test_csv_is_read_as_spreadsheets_save_it(
-    service: FakeSql, database: str, tmp_path: Path, content: bytes, remark: str
+    service: FakeSql, database: str, tmp_path: Path, content: bytes, option: str, remark: str
 ) -> None:
     path = tmp_path / "sheet.csv"
     path.write_bytes(content)
-    printed = sql(service, database, "-c", f".import {path} sheet")
+    if option:
+        assert option.replace("=", " ").split()[0] in sql(service, database, f".import {path} sheet").stderr
+    printed = sql(service, database, "-c", f".import {option} {path} sheet")
     assert printed.stderr.startswith("2 lines imported; ")
     assert remark in printed.stderr
     query = "SELECT count(*), sum(price), count(price) FROM sheet"
-    if remark == "no header row":
+    if option == "--no-header":
         query = query.replace("price", "column3")
     elif remark != "TEXT":  # 007 is not a number
         query += " WHERE id IN (5, 6)"
@@ -428,15 +447,17 @@ def test_a_database_given_as_a_text_file_is_refused(service: FakeSql, database: 
     assert sql(service, database, "-c", ".tables").stdout == "drink\n"
 
 
-def test_an_import_reports_codes_that_became_equal(service: FakeSql, database: str, tmp_path: Path) -> None:
+def test_codes_are_refused_with_a_statement_for_each_choice(service: FakeSql, database: str, tmp_path: Path) -> None:
     path = tmp_path / "codes.csv"
-    path.write_text("code\n250.1\n250.10\n250.01\n")
-    printed = sql(service, database, "-c", f".import {path} sheet")
-    assert (printed.returncode, printed.stdout) == (0, "")
-    assert all(part in printed.stderr for part in ("'code'", "'250.10' in line 3", "'250.1' and '250.10'", "TEXT"))
-    remedy = ("DROP TABLE sheet", "CREATE TABLE sheet (code TEXT)", f".import {path} sheet", "SELECT * FROM sheet")
-    printed = sql(service, database, "-m", "csv", *(f"--command={command}" for command in remedy))
-    assert (printed.stdout, printed.stderr) == (path.read_text(), "3 lines imported\n")
+    path.write_text("code\n250.1\n250.10\n")
+    refused = sql(service, database, "-c", f".import {path} sheet")
+    assert refused.returncode == 1
+    assert all(part in refused.stderr for part in ("'code'", "'250.1' in line 2", "'250.10' in line 3"))
+    choices = re.findall(r"`(CREATE TABLE .*?)`", refused.stderr)
+    for create, stored in zip(choices, ("250.1\n250.1\n", "250.1\n250.10\n"), strict=True):
+        printed = sql(service, database, "-list", create, f".import {path} sheet", "SELECT * FROM sheet")
+        assert printed.stdout == stored
+        sql(service, database, "DROP TABLE sheet")
 
 
 def test_lines_that_lack_cells_are_counted(service: FakeSql, database: str, tmp_path: Path) -> None:
@@ -481,12 +502,8 @@ def test_files_with_semicolons_use_decimal_commas(service: FakeSql, database: st
     known = "CREATE TABLE known (price DECIMAL, size REAL, note)"
     filled = sql(service, database, "-list", known, f".import {path} known", f"{query} known")
     assert (made.stdout, filled.stdout) == ("1001.25|3|1,5|a\n", "1001.25|3.0|1,5|a\n")
-    # A number that may have a thousands separator stays text.
-    for number, text in enumerate(('price,size\n"1,500",3\n', "price;size\n2.500;3\n1,50;3\n")):
-        path.write_text(text)
-        query = f"SELECT DISTINCT typeof(price) FROM other{number}"
-        done = sql(service, database, "-list", f".import {path} other{number}", query)
-        assert done.stdout == "text\n"
+    path.write_text('price,size\n"1,500",3\n')
+    assert sql(service, database, "-list", f".import {path} other", "SELECT price FROM other").stdout == "1,500\n"
 
 
 def test_an_interrupted_import_changes_nothing(
@@ -519,8 +536,8 @@ def test_csv_without_a_heading_goes_into_a_table_that_has_its_columns(
 ) -> None:
     path = tmp_path / "rows.csv"
     path.write_text("10,ale,\n,gin,\n")
-    printed = sql(service, database, "-c", f".import {path} drink")
-    assert printed.stderr == "2 lines imported; no header row\n"
+    printed = sql(service, database, "-c", f".import --no-header {path} drink")
+    assert printed.stderr == "2 lines imported\n"
     found = sql(service, database, "-m", "csv", "-c", "SELECT id FROM drink WHERE name = 'gin'")
     assert found.stdout == "id\n11\n"
 
@@ -529,8 +546,8 @@ def test_csv_without_a_heading_goes_into_a_table_that_has_its_columns(
     ("content", "reason"),
     [
         ("id,nam\n1,x\n", "no column 'nam'"),
-        ("id,name\n1,x\n2,y,z\n", "row 2 has 3 cells"),
-        ("id,name,Name\n5,ale,gin\n", "named 'Name': rename one\n"),
+        ("id,name\n1,x\n2,y,z\n", "line 3: the row has 3 cells"),
+        ("id,name,Name\n5,ale,gin\n", "named 'Name': rename one"),
         ("", "is empty"),
     ],
 )

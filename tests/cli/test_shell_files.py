@@ -15,6 +15,7 @@ import pytest
 import dqlite_py
 from dqlite_py.cli.endpoints import ClientTlsOptions, driver_settings, parse_endpoints
 from dqlite_py.cli.shell.batches import WriteBatch
+from dqlite_py.cli.shell.dot_commands import run_dot_command
 from dqlite_py.cli.shell.file_commands import dump_database, import_csv
 from dqlite_py.cli.shell.formats import OUTPUT_MODES
 from dqlite_py.cli.shell.sql_file import run_sql_file
@@ -231,14 +232,11 @@ def test_a_single_write_needs_no_transaction(shell, tmp_path, before):
         (b"-- c\r\nINSERT INTO note VALUES (1, 'a\r\nb\rc');", "a\nb\rc"),
         (b"-- c\rINSERT INTO note -- d\rVALUES (1, 'a\rb');\r", "a\nb"),
         ("INSERT INTO note VALUES (1, 'é𝄞');".encode("utf-16"), "é𝄞"),
-        ("INSERT INTO note VALUES (1, 'é𝄞');".encode("utf-32"), "é𝄞"),
-        ("INSERT INTO note VALUES (1, 'Größe');".encode("cp1252"), "Größe"),
     ],
 )
-def test_text_arrives_as_it_was_written(shell, tmp_path, capsys, content, stored):
+def test_text_arrives_as_it_was_written(shell, tmp_path, content, stored):
     assert read(shell, tmp_path, content) == ""
     assert shell.connection.execute("SELECT text FROM note").fetchall() == [(stored,)]
-    assert ("Windows-1252" in capsys.readouterr().err) == (stored == "Größe")
 
 
 @pytest.mark.parametrize(
@@ -251,8 +249,9 @@ def test_text_arrives_as_it_was_written(shell, tmp_path, capsys, content, stored
         b"DELETE FROM player;\nSELECT '\x81';\n",
         "DELETE FROM player;\nSELECT 'Москва';\n".encode("cp1251"),
         "DELETE FROM player;\n-- a".encode("utf-16")[:-1],
+        "DELETE FROM player;\nSELECT 'Größe';\n".encode("cp1252"),
     ],
-    ids=range(7),
+    ids=range(8),
 )
 def test_text_in_a_doubtful_encoding_is_refused_with_its_line(shell, tmp_path, content):
     before = state(shell.connection)
@@ -280,10 +279,10 @@ def test_a_failure_after_the_change_log_pragma_says_what_is_committed(shell, tmp
     assert shell.connection.execute("SELECT id FROM note").fetchall() == [(1,)]
 
 
-def test_an_import_keeps_different_cells_different(shell, tmp_path):
-    (path := tmp_path / "nodes.csv").write_text("version,price\n1.30,1.30\n1.3,2.00\n1.10,1.30\n")
-    import_csv(shell, str(path), "node")
-    assert shell.connection.execute("SELECT * FROM node").fetchall() == [("1.30", 1.3), ("1.3", 2.0), ("1.10", 1.3)]
+def test_a_transaction_that_has_only_read_needs_no_commit(shell):
+    shell.run_input("BEGIN; SELECT count(*) FROM team", run_dot_command)
+    shell.run_input(f".open {shell.database}", run_dot_command)
+    assert not shell.connection.in_transaction
 
 
 def test_an_interrupted_file_changes_nothing(shell, tmp_path, monkeypatch):
@@ -300,9 +299,9 @@ def test_an_interrupted_file_changes_nothing(shell, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("script", "exit_code"),
-    [("BEGIN;\nSELECT * FROM team;\n", 0), ("BEGIN;\nDELETE FROM team;\n.quit\n", 0), ("BEGIN;\n", 1)],
+    [("BEGIN;\nSELECT * FROM team;\n", 0), ("BEGIN;\nDELETE FROM team;\n.quit\n", 1), ("BEGIN;\n", 1)],
 )
-def test_a_script_may_leave_a_transaction_open_if_it_only_reads_or_quits(shell, shared_cluster, script, exit_code):
+def test_a_script_may_leave_a_transaction_open_if_it_only_reads(shell, shared_cluster, script, exit_code):
     before = state(shell.connection)
     command = [sys.executable, "-m", "dqlite_py", "sql", shell.database, "--endpoints", shared_cluster.endpoints[0]]
     ended = subprocess.run(command, input=script, capture_output=True, text=True, timeout=60, check=False)

@@ -93,20 +93,14 @@ def command(
         if at_terminal:
             shell.create_pending_database()
         run_script(shell, enumerate(before, 1))
-        may_be_truncated = False
         if at_terminal:
             run_interactive(shell)
         elif commands:
             run_script(shell, enumerate(commands, 1))
         else:
-            may_be_truncated = run_script(shell, batch_writes(split_input(read_lines_with_pause_markers(sys.stdin))))
+            run_script(shell, batch_writes(split_input(read_lines_with_pause_markers(sys.stdin))))
         shell.create_pending_database()
-        if shell.database and shell.connection.in_transaction:
-            message = "the last transaction was rolled back, because the input ended without COMMIT"
-            # A truncated dump must not look like a success.
-            if may_be_truncated and not shell.connection.session.has_read_snapshot:
-                raise click.ClickException(message)
-            click.echo(f"dqlite-py: {message}", err=True)
+        shell.require_no_uncommitted_writes("the last transaction was rolled back, because it has no COMMIT")
     except ScriptAborted as error:
         raise explain_driver_error(error, targets[0]) from None
     finally:
@@ -136,23 +130,19 @@ def _open_shell(
         raise explain_driver_error(error, targets[0]) from None
 
 
-def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -> bool:
-    """Run a script's statements and dot commands. Return True at its end, and False at ``.quit``.
-
-    The first error raises ScriptAborted with the line number.
-    """
+def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -> None:
+    """Run a script's statements and dot commands up to ``.quit``. An error raises ScriptAborted with its line."""
     for number, text in texts:
         try:
             shell.run_input(text, run_dot_command)
         except ShellQuit:
-            return False
+            return
         except (BrokenPipeError, ScriptAborted):  # not the fault of any line
             raise
         except (Error, OSError, click.ClickException) as error:
             is_file = isinstance(text, str) and not text.startswith(".") and os.path.isfile(text)
             remedy = f". To run this file, use `.read {text}`" if is_file else ""
             raise ScriptAborted(f"{format_error_location(number, text)}: {_reason(error)}{remedy}") from None
-    return True
 
 
 def run_interactive(shell: SqlShell) -> None:

@@ -1,175 +1,140 @@
-"""The numbers in a CSV file: which cells are numbers, and which could be read in two ways.
-
-2.500 is 2.5 in English and 2500 in German, and 2,500 is the reverse. Such a cell counts as a number
-only if the rest of the file, or the type of an existing column, shows that its mark is a decimal mark.
-
-1.3 and 1.30 are one price, but two versions. The name of their column decides, or else its other cells.
-These rules and their lists of words are frozen; see docs/decisions/0020.
-"""
+"""The numbers in a CSV file: which cells are numbers, and which could be read in two ways; see docs/decisions/0020."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from enum import IntEnum, auto
+import sqlite3
+from collections.abc import Iterable
+from contextlib import closing
+from decimal import Decimal
 from typing import Final, NamedTuple
 
-MAX_REAL_DIGITS: Final = 15  # a float preserves this many
-MAX_REMEMBERED_NUMBERS: Final = 200_000  # of all columns together
-
-
-class Form(IntEnum):
-    """The way in which a cell is written. Each cell looks up its form, and an Enum would be hashed in Python."""
-
-    INTEGER = auto()
-    LONG_INTEGER = auto()  # fits into an integer, but not into a float
-    HUGE_INTEGER = auto()  # fits into neither
-    POINT_OR_THOUSANDS = auto()  # 2.125
-    PADDED_POINT_OR_THOUSANDS = auto()  # 2.500
-    COMMA_OR_THOUSANDS = auto()  # 2,500
-    POINT = auto()  # 2.5, 0.125 or 1e-05
-    COMMA = auto()  # 2,5 or 1.234,50
-    THOUSANDS = auto()  # 1.234.567
-    TEXT = auto()  # includes 007, +49 and 12E3, which would not survive as numbers
-
-
-_WHOLE: Final = "(?:0|[1-9][0-9]*)"
-_GROUP: Final = "[1-9][0-9]{0,2}"
-_PATTERNS: Final = {
-    Form.INTEGER: f"-?(?:0|[1-9][0-9]{{0,{MAX_REAL_DIGITS - 1}}})",
-    Form.LONG_INTEGER: f"-?{_WHOLE}",
-    Form.PADDED_POINT_OR_THOUSANDS: rf"[-+]?{_GROUP}\.[0-9]{{2}}0",
-    Form.POINT_OR_THOUSANDS: rf"[-+]?{_GROUP}\.[0-9]{{3}}",
-    Form.COMMA_OR_THOUSANDS: f"-?{_GROUP},[0-9]{{3}}",
-    Form.POINT: rf"-?{_WHOLE}(?:\.[0-9]+(?:[eE][-+]?[0-9]{{1,2}})?|[eE][-+][0-9]{{1,2}})",
-    Form.COMMA: rf"-?(?:{_WHOLE}|{_GROUP}(?:\.[0-9]{{3}})+),[0-9]+",
-    Form.THOUSANDS: rf"-?{_GROUP}(?:\.[0-9]{{3}}){{2}}",
+_GROUP: Final = "[-+]?[1-9][0-9]{0,2}"
+_WHOLE: Final = "[-+]?(?:0|[1-9][0-9]*)"
+_EXPONENT: Final = "[eE][-+]?[0-9]{1,3}"
+# The ways in which a number is written. The first pattern that matches is a cell's form.
+_FORMS: Final = {
+    "integer": "0|-?[1-9][0-9]*",
+    "point_or_thousands": rf"{_GROUP}\.[0-9]{{3}}",
+    "comma_or_thousands": f"{_GROUP},[0-9]{{3}}",
+    "point": rf"(?:{_WHOLE}|[-+]?)\.[0-9]+(?:{_EXPONENT})?",
+    "comma": rf"(?:{_WHOLE}|{_GROUP}(?:\.[0-9]{{3}})+),[0-9]+(?:{_EXPONENT})?",
+    "float": f"-0|{_WHOLE}[eE][-+][0-9]{{1,3}}",
+    "code": rf"[-+]?[0-9]+(?:\.[0-9]*)?(?:{_EXPONENT})?",  # such as 007, +49 or 12E3
 }
-_ALTERNATIVES: Final = "|".join(f"(?P<{form.name}>{pattern})" for form, pattern in _PATTERNS.items())
-# The lookahead rejects words and dates without trying each alternative.
-_ANY_FORM: Final = re.compile(rf"(?=[-+]?[0-9.,]++(?:[eE]|\Z))(?:{_ALTERNATIVES})")
-_FORM_BY_GROUP: Final[dict[str | None, Form]] = {form.name: form for form in _PATTERNS}
-_DOUBTFUL_POINTS: Final = frozenset({Form.POINT_OR_THOUSANDS, Form.PADDED_POINT_OR_THOUSANDS})
-_PLAIN_NUMBERS: Final = _DOUBTFUL_POINTS | {Form.INTEGER, Form.POINT}
-_COMMAS: Final = frozenset({Form.COMMA, Form.COMMA_OR_THOUSANDS})
-_VERSION: Final = re.compile(rf"{_WHOLE}(?:\.{_WHOLE})?")
-_SHORTENED_VERSION: Final = re.compile(rf"{_WHOLE}\.[1-9][0-9]*0")  # as a number, 3.10 would become 3.1
-_WORD: Final = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
-_VERSION_WORDS: Final = frozenset({"version", "ver", "release", "revision", "firmware"})
-_QUANTITY_WORDS: Final = frozenset(
-    {"price", "cost", "amount", "total", "sum", "balance", "fee", "tax", "rate", "quantity", "weight", "score"}
-)
+_NUMBER: Final = re.compile("|".join(f"(?P<{form}>{pattern})" for form, pattern in _FORMS.items()), re.ASCII)
+_DECIMALS: Final = re.compile(r"([.,])([0-9]+)([eE].*)?\Z")
 
 
-class Example(NamedTuple):
-    """The first cell of some form in a column."""
+class Cell(NamedTuple):
+    """A cell without its surrounding white space."""
 
     line_number: int
     text: str
 
-
-def form_of(cell: str) -> Form:
-    """Return the form of a cell that has no surrounding white space."""
-    match = _ANY_FORM.fullmatch(cell)
-    form = _FORM_BY_GROUP[match.lastgroup] if match else Form.TEXT
-    if form is Form.LONG_INTEGER and (len(cell) > 20 or not -(1 << 63) <= int(cell) < 1 << 63):
-        return Form.HUGE_INTEGER
-    return form
+    def __str__(self) -> str:
+        return f"{self.text[:40]!r} in line {self.line_number}"
 
 
-def max_remembered_numbers(column_count: int) -> int:
-    """Return how many distinct numbers of one column its later cells are compared with."""
-    return MAX_REMEMBERED_NUMBERS // column_count
+def form_of(text: str) -> str:
+    """Return the form of a number, or "text" for anything else."""
+    return str(match.lastgroup) if (match := _NUMBER.fullmatch(text)) else "text"
 
 
-def _names_versions(column_name: str) -> bool | None:
-    """Return True for a name such as appVersion, False for one such as unit_price, and None for any other."""
-    words = [word.lower().removesuffix("s") for word in _WORD.findall(column_name)]
-    known = [word for word in words if word in _VERSION_WORDS or word in _QUANTITY_WORDS]
-    return known[-1] in _VERSION_WORDS if known else None
+def _with_point(text: str) -> str:
+    return text.replace(".", "").replace(",", ".") if "," in text else text
+
+
+def to_number(text: str) -> int | float:
+    """Return the value of a number. A comma is a decimal mark, and an integer beyond 64 bits becomes a float."""
+    is_integer = len(text) <= 20 and text.lstrip("+-").isdecimal() and -(1 << 63) <= int(text) < 1 << 63
+    return int(text) if is_integer else float(_with_point(text))
 
 
 class ColumnNumbers:
-    """The forms of the cells in one column, from which its type follows."""
+    """The ways in which the cells of one column are written.
 
-    def __init__(self, name: str, column_count: int) -> None:
-        self.examples: dict[Form, Example] = {}
-        self.ambiguous: Example | None = None  # set by ``find_ambiguous_numbers``
-        self.suggests_thousands = False  # other cells speak against a decimal mark in that cell
-        self.merged: tuple[str, str] | None = None  # two versions that are the same number, such as 1.3 and 1.30
-        self._has_versions = _names_versions(name)  # None while that is possible
-        self._is_named_version = [word.lower() for word in _WORD.findall(name)[-1:]] == ["version"]
-        self._loses_text_as_real = False
-        self._cell_by_number: dict[float, str] = {}
-        self._max_numbers = max_remembered_numbers(column_count)
+    ``first`` has the first cell of each form, and of these traits: "huge" is an integer beyond 64 bits,
+    "long" an integer that a float rounds, "padded" a number that is not in its shortest form, and
+    "rounded" one that no format writes back.
+    """
 
-    def add(self, line_number: int, cell: str) -> None:
-        """Record a cell of the column."""
-        if cell := cell.strip():
-            form = form_of(cell)
-            if form not in self.examples:
-                self.examples[form] = Example(line_number, cell)
-            if form is not Form.TEXT and (len(cell) > MAX_REAL_DIGITS or cell[0] == "+"):
-                self._loses_text_as_real |= cell[0] == "+" or sum(map(str.isdigit, cell)) > MAX_REAL_DIGITS
-            if form in _PLAIN_NUMBERS and self._has_versions is not False and not self._loses_text_as_real:
-                self._look_for_versions(cell)
+    def __init__(self) -> None:
+        self.first: dict[str, Cell] = {}
+        self.last_text_line = 0
+        self._first_by_format: dict[tuple[str, int], Cell] = {}  # by the decimal mark and the number of decimals
 
-    def _look_for_versions(self, cell: str) -> None:
-        if not (self._has_versions or _VERSION.fullmatch(cell)):  # such as 10.00, 0.05 or -1.5
-            self._has_versions, self.merged = False, None
-        elif self._is_named_version and _SHORTENED_VERSION.fullmatch(cell):
-            self.merged = self.merged or (cell.rstrip("0"), cell)
-        elif self.merged is None and (self._has_versions or "." in cell):  # 10 beside 10.0 suggests no version
-            self._compare_with_earlier(cell)
+    def add(self, line_number: int, text: str) -> None:
+        """Record a cell that is not empty, and has no surrounding white space."""
+        traits = [form_of(text)]
+        if traits == ["text"]:
+            self.last_text_line = line_number
+        elif found := _DECIMALS.search(text):
+            mark, decimals, exponent = found.groups()
+            if (mark, len(decimals)) not in self._first_by_format:
+                self._first_by_format[mark, len(decimals)] = Cell(line_number, text)
+            exact, value = Decimal(_with_point(text)), float(_with_point(text))
+            if exact != Decimal(repr(value)):
+                fixed = format(value, f".{len(decimals)}{'e' if exponent else 'f'}")
+                traits.append("padded" if exact == Decimal(fixed) else "rounded")
+            elif decimals != "0" and decimals.endswith("0"):
+                traits.append("padded")
+        elif len(text) > 15 and text.lstrip("+-").isdecimal():  # a float preserves 15 digits
+            traits += ["huge"] * isinstance(to_number(text), float) + ["long"] * (Decimal(text) != Decimal(float(text)))
+        elif traits == ["float"] and Decimal(text) != Decimal(repr(float(text))):
+            traits.append("rounded")
+        for trait in traits:
+            if trait not in self.first:
+                self.first[trait] = Cell(line_number, text)
 
-    def _compare_with_earlier(self, cell: str) -> None:
-        known = self._cell_by_number
-        earlier = known.get(number := float(cell), cell)
-        if earlier != cell:
-            self.merged = earlier, cell
-        elif len(known) < self._max_numbers:
-            known[number] = cell
+    def find(self, *traits: str) -> Cell | None:
+        """Return the first cell that has one of these forms or traits."""
+        return min((self.first[trait] for trait in traits if trait in self.first), default=None)
+
+    def text_cell(self, separator: str) -> Cell | None:
+        """Return the first cell that is no number. Only a file with semicolons has decimal commas."""
+        return self.find("text") if separator == ";" else self.find("text", "comma", "comma_or_thousands")
 
     def sql_type(self, separator: str) -> str:
-        """Return INTEGER or REAL if that type preserves every value of the column, and else TEXT."""
-        forms = self.examples.keys()
-        if not forms or self.ambiguous:
+        """Return the type of a new column, which holds unless a cell is ambiguous."""
+        if not self.first or self.text_cell(separator) or self.find("code"):
             return "TEXT"
-        if forms <= {Form.INTEGER, Form.LONG_INTEGER}:
-            return "INTEGER"
-        is_real = forms <= _PLAIN_NUMBERS or (separator == ";" and forms <= {Form.INTEGER, *_COMMAS})
-        return "REAL" if is_real and not (self._loses_text_as_real or self.merged) else "TEXT"
+        if self.first.keys() <= {"integer", "long", "huge"}:
+            return "TEXT" if self.find("huge") else "INTEGER"
+        return "REAL"
 
+    def cells_without_common_format(self) -> list[Cell]:
+        """Return two cells, or a single one, that no format writes back from a REAL. Usually there are none."""
+        cells = self._first_by_format
+        if lost := self.find("rounded"):
+            return [lost]
+        if len({mark for mark, _ in cells}) > 1:
+            return list({mark: cell for (mark, _), cell in cells.items()}.values())
+        if (padded := self.find("padded")) and len(cells) > 1:
+            (decimals,) = (len(found[2]) for found in _DECIMALS.finditer(padded.text))
+            return [padded, next(cell for (_, count), cell in cells.items() if count != decimals)]
+        return []
 
-def find_ambiguous_numbers(columns: Sequence[ColumnNumbers], separator: str) -> None:
-    """Set ``ambiguous`` in each column that has a number whose mark may separate thousands."""
-    continental = {Form.COMMA, Form.THOUSANDS}
-    # Commas between the cells suggest decimal points, so only a column of numbers proves otherwise.
-    has_commas = separator == "," and len(columns) > 1
-    witnesses = [column for column in columns if not (has_commas and Form.TEXT in column.examples)]
-    in_file = {form for column in witnesses for form in column.examples}
-    for column in columns:
-        forms = column.examples.keys()
+    def cell_with_doubtful_mark(self, separator: str, marks_of_file: set[str]) -> Cell | None:
+        """Return a cell such as 2.500, whose mark may separate thousands, unless other cells show that it does not."""
+        own = self.first.keys() & {"point", "comma"}
         # A program that writes 2.5 as 2.500 does not write 750 without decimals.
-        is_uneven = not has_commas and forms >= {Form.INTEGER, Form.PADDED_POINT_OR_THOUSANDS}
-        is_suspect = separator == ";" or is_uneven or bool(in_file & continental)
-        doubtful: set[Form] = set()
-        if forms & continental or (is_suspect and Form.POINT not in forms):
-            doubtful |= _DOUBTFUL_POINTS
-        has_decimal_commas = Form.COMMA in forms or (Form.COMMA in in_file and Form.POINT not in in_file)
-        if separator == ";" and (Form.POINT in forms or not has_decimal_commas):
-            doubtful.add(Form.COMMA_OR_THOUSANDS)
-        column.ambiguous = min((column.examples[form] for form in doubtful & forms), default=None)
-        if doubtful & forms & _DOUBTFUL_POINTS:
-            column.suggests_thousands = bool(in_file & continental or forms & {Form.INTEGER, *_COMMAS})
-        else:
-            column.suggests_thousands = Form.POINT in in_file
+        is_english = separator == "," or (separator != ";" and ("point" in marks_of_file or not self.find("integer")))
+        marks = own or (marks_of_file if "comma" in marks_of_file else {"point"} if is_english else set())
+        return self.find(*(f"{mark}_or_thousands" for mark in ("point", "comma") if marks != {mark}))
 
 
-def normalize_decimal_comma(cell: str, separator: str) -> str:
-    """Convert a number with a decimal comma, such as 1.234,50, to the form 1234.50.
+def find_equal_numbers(cells: Iterable[tuple[int, int, str]]) -> dict[int, list[Cell]]:
+    """Return two different cells with one value, such as 7 and 7.0, for each column that has them.
 
-    This applies only if the CSV ``separator`` is a semicolon. Any other cell is returned unchanged.
+    ``cells`` yields the column, the line number and the text. A temporary database keeps them out of memory.
     """
-    is_number = separator == ";" and "," in cell and form_of(cell.strip()) in _COMMAS
-    return cell.replace(".", "").replace(",", ".") if is_number else cell
+    with closing(sqlite3.connect("")) as scratch:
+        scratch.execute("CREATE TABLE cell (at, value, text, line, PRIMARY KEY (at, value, text)) WITHOUT ROWID")
+        rows = ((at, float(_with_point(text)), text, line) for at, line, text in cells)
+        scratch.executemany("INSERT OR IGNORE INTO cell VALUES (?, ?, ?, ?)", rows)
+        pairs = scratch.execute(
+            "SELECT at, min(a.line), a.text, b.line, b.text FROM cell a JOIN cell b USING (at, value) "
+            "WHERE a.text <> b.text GROUP BY at"
+        )
+        return {at: [Cell(*cells[:2]), Cell(*cells[2:])] for at, *cells in pairs}

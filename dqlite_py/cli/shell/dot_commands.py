@@ -40,14 +40,17 @@ SCHEMA_QUERY = """
     AND name NOT IN (SELECT name FROM pragma_table_list WHERE type = 'shadow')
     ORDER BY tbl_name, type <> 'table', name
 """
+ENCODING: Final = click.Option(["--encoding"], default="utf-8")
+HEADER: Final = click.Option(["--header/--no-header"], default=None)
 
 
 class DotCommand(NamedTuple):
-    """A dot command of the shell: its argument synopsis, its help text and its implementation."""
+    """A dot command of the shell: its argument synopsis, its help text, its implementation and its options."""
 
     arguments: str
     help_text: str
     run: Callable[..., None]
+    options: tuple[click.Option, ...] = ()
 
 
 def _keyspace_tables(shell: SqlShell, pattern: str) -> list[tuple[str, str]]:
@@ -117,6 +120,7 @@ def _databases(shell: SqlShell) -> None:
 
 
 def _create(shell: SqlShell, name: str) -> None:
+    shell.require_no_uncommitted_writes()
     run_blocking(admin.create_database(shell.failover_client, name))
     shell.open(name)
 
@@ -161,12 +165,16 @@ DOT_COMMANDS: Final = {
     ".explain": DotCommand("SQL", "Show the query plan of a statement.", _explain),
     ".headers": DotCommand("on|off", "Show or hide column names.", _headers),
     ".help": DotCommand("", "List the dot commands.", _help),
-    ".import": DotCommand("FILE TABLE", "Import a CSV file; create the table if necessary.", import_csv),
+    ".import": DotCommand(
+        "FILE TABLE", "Import CSV. Options: --encoding=NAME, --header, --no-header.", import_csv, (ENCODING, HEADER)
+    ),
     ".mode": DotCommand("MODE", f"Set the output format: {', '.join(OUTPUT_MODES)}.", _mode),
     ".open": DotCommand("NAME", "Open another database.", SqlShell.open),
     ".quit": DotCommand("", "Exit the shell.", _quit),
     ".quota": DotCommand("NAME BYTES", "Limit the size of a database; 0 for no limit.", _quota),
-    ".read": DotCommand("FILE", "Run an SQL file as one transaction.", run_sql_file),
+    ".read": DotCommand(
+        "FILE", "Run an SQL file as one transaction. Option: --encoding=NAME.", run_sql_file, (ENCODING,)
+    ),
     ".restore": DotCommand("FILE", "Replace the database with a SQLite file, atomically.", restore_database),
     ".schema": DotCommand("[PATTERN]", "Show the CREATE statements.", _schema),
     ".tables": DotCommand("[PATTERN]", "List tables and views.", _tables),
@@ -186,8 +194,13 @@ def run_dot_command(shell: SqlShell, line: str) -> None:
         words = [rest.strip()] if name == ".explain" else shlex.split(rest)
     except ValueError as error:
         raise click.UsageError(f"{name}: {error}") from None
+    options = {}
+    if dot.options:
+        parser = click.Command(name, params=list(dot.options), add_help_option=False)
+        parsed = parser.make_context(name, words, allow_extra_args=True)
+        words, options = parsed.args, parsed.params
     min_words = sum(not word.startswith("[") for word in dot.arguments.split())
     max_words = len(dot.arguments.split()) if "..." not in dot.arguments else len(words)
     if not min_words <= len(words) <= max_words or "" in words:
         raise click.UsageError(f"usage: {name} {dot.arguments}".rstrip())
-    dot.run(shell, *words)
+    dot.run(shell, *words, **options)

@@ -12,7 +12,6 @@ import click
 
 from dqlite_py.backup import scratch
 from dqlite_py.cli.progress import progress_bar
-from dqlite_py.cli.shell.csv_alterations import ALTERATION_REMEDY
 from dqlite_py.cli.shell.csv_import import CsvFile, inspect_csv
 from dqlite_py.cli.shell.file_transaction import FileTransaction, apply_file
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, SqlShell
@@ -114,7 +113,7 @@ def restore_database(shell: SqlShell, path: str) -> None:
         raise
 
 
-def import_csv(shell: SqlShell, path: str, table: str) -> None:
+def import_csv(shell: SqlShell, path: str, table: str, *, encoding: str = "utf-8", header: bool | None = None) -> None:
     """Insert the rows of a CSV file into a table, and create the table if it does not exist.
 
     See ``csv_import`` for the accepted formats. The import runs inside the open transaction if there
@@ -123,24 +122,20 @@ def import_csv(shell: SqlShell, path: str, table: str) -> None:
     known: dict[str, str] = {}
     if not shell.has_pending_database:
         known = dict(shell.connection.execute("SELECT name, type FROM pragma_table_info(?)", (table,)))
-    csv_file = inspect_csv(path, known)
-    columns = zip(map(quote_identifier, csv_file.column_names), csv_file.column_types, strict=True)
-    definitions = ", ".join(map(" ".join, columns))
 
     def run(transaction: FileTransaction) -> int:
         if not known:
             transaction.begin()
-            shell.connection.execute(f"CREATE TABLE {quote_identifier(table)} ({definitions})")
+            shell.connection.execute(csv_file.create_table_sql(table))
         return _insert_rows(shell, csv_file, table, transaction)
 
-    remarks = [f"{apply_file(shell.connection, path, run)} lines imported", *csv_file.unusual_format_notes]
+    with open(path, "rb") as file:
+        csv_file = CsvFile(file, encoding, header)
+        inspect_csv(csv_file, table, known)
+        remarks = [f"{apply_file(shell.connection, path, run)} lines imported", *csv_file.notes]
     if not known:
-        remarks.append(f"created the table with columns {definitions}")
+        remarks.append(f"ran {csv_file.create_table_sql(table)}")
     click.echo(escape_controls("; ".join(remarks)), err=True)
-    for warning in csv_file.warnings:
-        click.echo(escape_controls(f"Warning: {warning}"), err=True)
-    if csv_file.warnings:
-        click.echo(ALTERATION_REMEDY, err=True)
 
 
 def _insert_rows(shell: SqlShell, csv_file: CsvFile, table: str, transaction: FileTransaction) -> int:
@@ -148,8 +143,8 @@ def _insert_rows(shell: SqlShell, csv_file: CsvFile, table: str, transaction: Fi
     columns, done = list(map(quote_identifier, csv_file.column_names)), 0
     marks = ", ".join("?" * len(columns))
     insert = f"INSERT INTO {quote_identifier(table)} ({', '.join(columns)}) VALUES ({marks})"  # noqa: S608
-    with _progress(shell, os.path.getsize(csv_file.path), "imported") as bar:
-        rows = csv_file.values(lambda position: bar.update(position - bar.pos))
+    with _progress(shell, os.path.getsize(csv_file.file.name), "imported") as bar:
+        rows = csv_file.values()
         while batch := list(islice(rows, IMPORT_BATCH_ROWS)):
             if done:
                 transaction.end_part(batch[0][0])
@@ -160,4 +155,5 @@ def _insert_rows(shell: SqlShell, csv_file: CsvFile, table: str, transaction: Fi
                 transaction.failed_lines = f"lines {batch[0][0]} to {batch[-1][0]}"
                 raise
             done += len(batch)
+            bar.update(csv_file.file.tell() - bar.pos)
     return done

@@ -12,7 +12,9 @@ import csv
 import io
 import json
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
@@ -36,15 +38,19 @@ def format_value(value: Any) -> str:
     return f"X'{value.hex()}'" if isinstance(value, bytes) else str(value)
 
 
+_encode_json: Final = json.JSONEncoder(ensure_ascii=False, default=format_value).encode
+
+
 def format_table(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -> Iterator[str]:
-    """Yield an aligned table with one line per row. Long values are truncated."""
-    first = [[_cell(value) for value in row] for row in islice(rows, WIDTH_SAMPLE_ROWS)]
-    names = [_cell(name) for name in names]
-    widths = [max(map(display_width, column)) for column in zip(names, *first, strict=True)]
+    """Yield an aligned table with one line per row. Only a terminal gets long values truncated."""
+    cell = partial(_cell, truncates=sys.stdout.isatty())
+    first = [[cell(value) for value in row] for row in islice(rows, WIDTH_SAMPLE_ROWS)]
+    names = [cell(name) for name in names]
+    widths = [min(MAX_CELL_CHARACTERS, max(map(display_width, column))) for column in zip(names, *first, strict=True)]
     if heading:
         yield format_line(names, widths)
         yield "  ".join("-" * width for width in widths)
-    for cells in chain(first, ([_cell(value) for value in row] for row in rows)):
+    for cells in chain(first, ([cell(value) for value in row] for row in rows)):
         yield format_line(cells, widths)
 
 
@@ -85,21 +91,18 @@ def _in_quotes(text: str) -> str:
 
 
 def format_json(names: Sequence[str], rows: Iterator[ResultRow], _heading: bool) -> Iterator[str]:
-    """Yield a JSON array with one object per line."""
-    before = "["
+    """Yield a JSON array with one object per line. Columns of the same name repeat their key."""
+    before, keys = "[", list(map(_json, names))
     for row in rows:
-        values = (format_value(value) if isinstance(value, bytes) else value for value in row)
-        yield f"{before}{_object(dict(zip(names, values, strict=True)))}"
+        pairs = (f"{key}: {_json(value)}" for key, value in zip(keys, row, strict=True))
+        yield f"{before}{{{', '.join(pairs)}}}"
         before = ","
     yield "]" if before == "," else "[]"
 
 
-def _object(values: dict[str, Any]) -> str:
-    try:
-        return json.dumps(values, ensure_ascii=False, allow_nan=False)
-    except ValueError:  # JSON has no infinity, so write a number that overflows to it
-        pairs = (json.dumps({name: one}, ensure_ascii=False) for name, one in values.items())
-        return f"{{{', '.join(re.sub('Infinity$', '9e999', pair[1:-1]) for pair in pairs)}}}"
+def _json(value: Any) -> str:
+    text = _encode_json(value)
+    return text.replace("Infinity", "9e999") if isinstance(value, float) else text  # JSON has no infinity
 
 
 def format_name_value_lines(names: Sequence[str], rows: Iterator[ResultRow], _heading: bool) -> Iterator[str]:
@@ -143,9 +146,9 @@ SQLITE3_MODES: Final = OUTPUT_MODES | {
 }
 
 
-def _cell(value: Any) -> str:
+def _cell(value: Any, *, truncates: bool) -> str:
     text = "NULL" if value is None else format_value(value)
-    if len(text) > MAX_CELL_CHARACTERS:
+    if truncates and len(text) > MAX_CELL_CHARACTERS:
         text = text[: MAX_CELL_CHARACTERS - 1] + "…"
     return printable(text)
 

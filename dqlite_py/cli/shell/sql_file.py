@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, pairwise
-from typing import BinaryIO, Final
+from typing import Final
 
 import click
 
@@ -18,45 +18,41 @@ from dqlite_py.cli.shell.batches import WriteBatch, batch_writes, format_error_l
 from dqlite_py.cli.shell.file_transaction import FileTransaction, apply_file
 from dqlite_py.cli.shell.splitter import SingleStatement, leading_statements, split_input
 from dqlite_py.cli.shell.state import SqlShell
-from dqlite_py.cli.shell.text_input import WINDOWS_1252, InvalidInput, detect_file_encoding, read_file_lines
+from dqlite_py.cli.shell.text_input import InvalidInput, read_file_lines
 from dqlite_py.client import Connection, Error, OperationalError
-from dqlite_py.system.escaping import escape_controls
 
 DRY_RUN_CHARACTERS: Final = 256 << 10  # of the file's start, before --create creates the database
 
 
-def run_sql_file(shell: SqlShell, path: str) -> None:
+def run_sql_file(shell: SqlShell, path: str, *, encoding: str = "utf-8") -> None:
     """Run an SQL file, inside the open transaction if there is one. Rows of queries are discarded.
 
     Raises ClickException or an error of the driver if the file fails or is incomplete. It has then
     changed nothing, unless the message says otherwise; see ``apply_file`` and ``commit_and_run``.
     """
-    encoding = detect_file_encoding(path)
     with open(path, "rb") as file:
+        lines = read_file_lines(file, encoding)  # refuses other kinds of files
         if shell.has_pending_database:
             try:
-                beginning = leading_statements(_statements(file, encoding), DRY_RUN_CHARACTERS)
+                beginning = leading_statements(_statements(lines), DRY_RUN_CHARACTERS)
                 shell.dry_run_before_creating_database(beginning)
             except (Error, InvalidInput) as error:
                 raise click.ClickException(f"{path}: {error}") from None
 
         def run(transaction: FileTransaction) -> None:
-            file.seek(0)
             runner = _FileRunner(shell.connection, transaction)
             try:
-                runner.run(batch_writes(_statements(file, encoding)))
+                runner.run(batch_writes(_statements(read_file_lines(file, encoding))))
             except BaseException:
                 runner.restore_deferral()
                 raise
 
         apply_file(shell.connection, path, run)
-    if encoding == WINDOWS_1252:
-        click.echo(escape_controls(f"{path} is not valid UTF-8, so it was read as Windows-1252"), err=True)
 
 
-def _statements(file: BinaryIO, encoding: str) -> Iterator[tuple[int, str]]:
+def _statements(lines: Iterator[str]) -> Iterator[tuple[int, str]]:
     """Yield the statements of a file with their line numbers. Raises InvalidInput."""
-    for number, text in split_input(read_file_lines(file, encoding)):
+    for number, text in split_input(lines):
         if not isinstance(text, SingleStatement):
             raise InvalidInput(number, ".read does not run dot commands: pass this file on standard input")
         yield number, text

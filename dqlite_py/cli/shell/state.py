@@ -167,7 +167,8 @@ class SqlShell:
                 raise OperationalError(refusal.message)
 
     def open(self, database: str, *, create: bool = False) -> None:
-        """Close the open database and open ``database``. Raises the driver's errors."""
+        """Close the open database and open ``database``. Raises ClickException and the driver's errors."""
+        self.require_no_uncommitted_writes()
         self.create_pending_database()
         settings = self._settings.with_changes(
             database=database, autocommit=True, create=create, consistency=str(self.consistency)
@@ -181,6 +182,11 @@ class SqlShell:
         self.close()
         patient = settings.with_changes(timeout_s=STATEMENT_TIMEOUT_S, create=False)
         self._connection = Connection(open_session(patient, self._dial))
+
+    def require_no_uncommitted_writes(self, message: str = "a transaction is open: enter COMMIT or ROLLBACK") -> None:
+        """Raise ClickException if a transaction is open, unless only queries have followed a plain BEGIN."""
+        if self._connection and self._connection.in_transaction and not self._connection.session.has_read_snapshot:
+            raise click.ClickException(message)
 
     def close(self) -> None:
         """Close the open database, which rolls back any open transaction."""
