@@ -1,5 +1,7 @@
 """Ranges of etcd's keys."""
 
+from __future__ import annotations
+
 
 def prefix_end(prefix: bytes) -> bytes:
     """Return the ``range_end`` that selects all keys that begin with ``prefix``. A zero byte means no upper bound."""
