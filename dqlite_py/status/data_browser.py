@@ -1,5 +1,4 @@
-"""The data browser of the web status page, which lists etcd keys and SQL tables page by page and
-truncates long values.
+"""The data browser's reads of SQL tables and of the usage report.
 
 It reads through the same handlers as any client, so the user's permissions apply. The reads use
 this member's local data, so a cluster without a leader can still be browsed.
@@ -8,8 +7,8 @@ this member's local data, so a cluster without a leader can still be browsed.
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from hashlib import sha256
 from typing import Any, Final
 
 import msgpack
@@ -18,36 +17,25 @@ from dqlite_py.api.usage import SCAN_USAGE_PATH
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quote_identifier
+from dqlite_py.status.cells import PART_BYTES, PREVIEW_BYTES, Cell, bytes_cell, lossless_text
 from dqlite_py.status.contract import StatusDependencies
+from dqlite_py.status.url_params import ROWS_PER_PAGE, UrlParams, decode_hex, parse_count
 from dqlite_py.status.usage import UsageReport
 
 QUERY_PATH: Final = "/dqlite.v1.SQL/Query"
 LIST_DATABASES_PATH: Final = "/dqlite.v1.SQL/ListDatabases"
-ROWS_PER_PAGE: Final = 50
 USAGE_ROWS: Final = 15  # per table
 MAX_PENDING_REPORTS: Final = 4  # one of them runs at a time
 MAX_COLUMNS: Final = 600  # each takes three of a query's 2,000 result columns
-MAX_CELL_BYTES: Final = 200  # of a value in a list
-MAX_VALUE_BYTES: Final = 64 << 10  # of a value that is shown alone
-# Text with these characters is shown as a blob.
-CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
-MAX_CODE_POINT: Final = "\U0010ffff"  # sorts after any character that can follow a prefix
-# Keys are returned in storage order, so the first page needs no sort.
-TEXT_KEYS_SQL: Final = "SELECT key, {value}, mod_revision FROM kv WHERE key >= ?1 AND key > ?2 AND key < ?3"
-# In SQLite's order, binary keys come after all text keys.
-BINARY_KEYS_SQL: Final = " UNION ALL SELECT key, {value}, mod_revision FROM kv WHERE key >= ?3 AND key > ?2"
-SINGLE_KEY_SQL: Final = """SELECT {value}, create_revision, mod_revision, version, lease FROM kv
-    WHERE key = ?1"""
-LIST_TABLES_SQL: Final = """SELECT name, type FROM sqlite_schema
+PRIMARY_KEY_SQL: Final = "SELECT name FROM pragma_table_info(?) WHERE pk"
+LIST_TABLES_SQL: Final = """SELECT name FROM sqlite_schema
     WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name"""
 
-UrlParams = Mapping[str, str]
 Row = Sequence[Any]
 
 
 class DataBrowser:
-    """Reads etcd keys and SQL tables for the web status page, with the permissions of the logged-in
-    user.
+    """Reads SQL tables and the usage report with the permissions of the logged-in user.
 
     Every method raises GrpcError if the server refuses the read.
     """
@@ -62,7 +50,8 @@ class DataBrowser:
 
     async def report_usage(self, call: CallContext, params: UrlParams) -> Any:
         """Return the usage report for the keys with the hexadecimal URL parameter "prefix"."""
-        report = UsageReport(_decode_hex(params.get("prefix", "")))
+        prefix = decode_hex(params.get("prefix", ""))
+        report = UsageReport(prefix)
         # The first chunk authenticates the caller, who must not get a place in the queue before that.
         report.add(await self._dispatcher.run(self._scan, call, report.next_request))
         if self._pending_reports.locked():
@@ -70,77 +59,73 @@ class DataBrowser:
         async with self._pending_reports, self._running_report:
             while report.next_request is not None:
                 report.add(await self._dispatcher.run(self._scan, call, report.next_request))
-        return report.as_json(USAGE_ROWS) | {"largest": report.describe_largest()}
+        result = report.as_json(USAGE_ROWS) | {"largest": report.describe_largest(), "prefix": lossless_text(prefix)}
+        for row in result["prefixes"]["rows"]:
+            row["name"] = lossless_text(bytes.fromhex(row["name_hex"]))
+        return result
 
-    async def list_databases(self, call: CallContext, _params: UrlParams) -> Any:
-        """Return the name and size of each user database that the caller may read."""
-        response = await self._dispatcher.run(self._list, call, sql_pb2.ListDatabasesRequest())
-        return [{"name": database.name, "bytes": database.size_bytes} for database in response.databases]
+    async def list_databases(self, call: CallContext, _params: UrlParams) -> dict[str, Any]:
+        """Return the names of the user databases that the caller may read."""
+        response = await self._dispatcher.run(self._list, call, sql_pb2.ListDatabasesRequest(local=True))
+        return {"databases": [database.name for database in response.databases]}
 
-    async def list_tables(self, call: CallContext, params: UrlParams) -> Any:
-        """Return the tables and views of a database."""
+    async def list_tables(self, call: CallContext, params: UrlParams) -> dict[str, Any]:
+        """Return the names of a database's tables and views."""
         _, rows = await self._read(call, params.get("database", ""), LIST_TABLES_SQL)
-        return [{"name": name, "kind": kind} for name, kind in rows]
+        return {"tables": [name for (name,) in rows]}
 
-    async def list_rows(self, call: CallContext, params: UrlParams) -> Any:
+    async def list_rows(self, call: CallContext, params: UrlParams) -> dict[str, Any]:
         """Return one page of a table's rows, with at most MAX_COLUMNS columns.
 
-        The URL parameter "skip" is the number of rows to skip.
+        The URL parameter "skip" is the number of rows to skip. The result has that parameter for the
+        adjacent pages, or None where there is no such page.
         """
-        database, table = params.get("database", ""), quote_identifier(params.get("table", ""))
-        skipped = _parse_count(params.get("skip", "0"))
-        columns, _ = await self._read(call, database, f"SELECT * FROM {table} LIMIT 0")  # noqa: S608
-        shown = ", ".join(_truncated_column_sql(quote_identifier(name)) for name in columns[:MAX_COLUMNS])
-        sql = f"SELECT {shown} FROM {table} LIMIT {ROWS_PER_PAGE + 1} OFFSET {skipped}"  # noqa: S608
-        _, rows = await self._read(call, database, sql)
-        cells = [[_cell(*row[at : at + 3]) for at in range(0, len(row), 3)] for row in rows]
+        skipped = parse_count(params, "skip")
+        columns, key = await self._describe_table(call, params)
+        rows = await self._read_rows(call, params, _previews_sql(columns), skipped, ROWS_PER_PAGE + 1)
         return {
             "columns": columns[:MAX_COLUMNS],
             "of": len(columns),
-            "rows": cells[:ROWS_PER_PAGE],
-            "more": len(cells) > ROWS_PER_PAGE,
+            "rows": [{"cells": cells, "id": _row_id(cells, key)} for cells in map(_previews, rows[:ROWS_PER_PAGE])],
+            "skipped": skipped,
+            "previous": max(0, skipped - ROWS_PER_PAGE) if skipped else None,
+            "next": skipped + ROWS_PER_PAGE if len(rows) > ROWS_PER_PAGE else None,
         }
 
-    async def list_keys(self, call: CallContext, params: UrlParams) -> Any:
-        """Return one page of etcd keys with their values.
+    async def get_cell(self, call: CallContext, params: UrlParams) -> dict[str, Any]:
+        """Return the value at the URL parameters "row" and "column", from byte "start" on.
 
-        The URL parameter "prefix" filters the keys, and "after" is the last key of the previous
-        page.
+        Views have no rowid, so a row is addressed by its position. The parameter "id" comes from
+        ``list_rows``, and detects that another row has taken that position.
         """
-        prefix, after = params.get("prefix", ""), _decode_key(params.get("after", ""))
-        select = TEXT_KEYS_SQL if prefix else TEXT_KEYS_SQL + BINARY_KEYS_SQL
-        sql = f"{select} LIMIT {ROWS_PER_PAGE + 1}".format(value=_truncated_column_sql("value"))
-        given = (prefix, after, prefix + MAX_CODE_POINT if prefix else b"")
-        _, rows = await self._read(call, "etcd", sql, *given)
-        entries = [
-            {"key": _key_cell(key), "id": _encode_key(key), "value": _cell(*value), "revision": revision}
-            for key, *value, revision in rows[:ROWS_PER_PAGE]
-        ]
-        return {"keys": entries, "more": len(rows) > ROWS_PER_PAGE}
+        columns, key = await self._describe_table(call, params)
+        column, start = params.get("column", ""), parse_count(params, "start")
+        if column not in columns:
+            raise GrpcError(Code.NOT_FOUND, "this column does not exist")
+        selected = f"{_previews_sql(columns)}, {_cell_sql(column, start, PART_BYTES)}"
+        for row in await self._read_rows(call, params, selected, parse_count(params, "row"), 1):
+            if _row_id(_previews(row[:-3]), key) == params.get("id"):
+                return {"value": _cell(row[-3:], start)}
+        raise GrpcError(Code.NOT_FOUND, "the table has changed since this row was listed. Go back and open it again")
 
-    async def get_value(self, call: CallContext, params: UrlParams) -> Any:
-        """Return the value, revisions and lease of the etcd key in the URL parameter "key"."""
-        key = _decode_key(params.get("key", ""))
-        _, rows = await self._read(
-            call, "etcd", SINGLE_KEY_SQL.format(value=_truncated_column_sql("value", MAX_VALUE_BYTES)), key
-        )
-        if not rows:
-            raise GrpcError(Code.NOT_FOUND, "key not found")
-        *value, created, modified, version, lease = rows[0]
-        return {
-            "key": _key_cell(key),
-            "value": _cell(*value),
-            "created": created,
-            "modified": modified,
-            "version": version,
-            "lease": f"{lease:x}" if lease else "",
-        }
+    async def _describe_table(self, call: CallContext, params: UrlParams) -> tuple[list[str], list[int]]:
+        """Return a table's column names, and the positions of the listed columns in its primary key."""
+        database, table = params.get("database", ""), params.get("table", "")
+        columns, _ = await self._read(call, database, f"SELECT * FROM {quote_identifier(table)} LIMIT 0")  # noqa: S608
+        _, key = await self._read(call, database, PRIMARY_KEY_SQL, table)
+        return columns, [columns.index(name) for (name,) in key if name in columns[:MAX_COLUMNS]]
 
-    async def _read(
-        self, call: CallContext, database: str, sql: str, *given: str | bytes
-    ) -> tuple[list[str], list[Row]]:
+    async def _read_rows(
+        self, call: CallContext, params: UrlParams, selected: str, skipped: int, limit: int
+    ) -> list[Row]:
+        table = quote_identifier(params.get("table", ""))
+        sql = f"SELECT {selected} FROM {table} LIMIT {limit} OFFSET {skipped}"  # noqa: S608
+        _, rows = await self._read(call, params.get("database", ""), sql)
+        return rows
+
+    async def _read(self, call: CallContext, database: str, sql: str, *given: str) -> tuple[list[str], list[Row]]:
         """Run a query on this member, and return its column names and rows."""
-        values = [sql_pb2.Value(text=one) if isinstance(one, str) else sql_pb2.Value(blob=one) for one in given]
+        values = [sql_pb2.Value(text=one) for one in given]
         parameters = [sql_pb2.Parameters(positional=values)] if values else []
         request = sql_pb2.QueryRequest(
             database=database,
@@ -153,7 +138,7 @@ class DataBrowser:
 
         async def collect(chunk: sql_pb2.QueryResponse) -> None:
             if chunk.HasField("error"):
-                raise GrpcError(Code.INVALID_ARGUMENT, chunk.error.message)
+                raise GrpcError(Code.INVALID_ARGUMENT, f"SQLite cannot read this data: {chunk.error.message}")
             columns.extend(one.name for one in chunk.columns)
             if chunk.packed_rows:
                 rows.extend(msgpack.unpackb(chunk.packed_rows))
@@ -162,58 +147,32 @@ class DataBrowser:
         return columns, rows
 
 
-def _truncated_column_sql(column: str, max_bytes: int = MAX_CELL_BYTES) -> str:
-    """Return SQL that selects a column's type, its first ``max_bytes`` bytes and its full length.
+def _previews_sql(columns: Sequence[str]) -> str:
+    return ", ".join(_cell_sql(name, 0, PREVIEW_BYTES) for name in columns[:MAX_COLUMNS])
 
-    The value is cast to a blob, because SQLite would end text at the first NUL.
+
+def _cell_sql(name: str, start: int, max_bytes: int) -> str:
+    """Return SQL that selects a column's type, ``max_bytes`` of its bytes from ``start`` on, and its size.
+
+    The value is cast to a blob, because text may contain NUL or invalid UTF-8.
     """
+    column = quote_identifier(name)
     data = f"CAST({column} AS BLOB)"
-    shown = f"CASE WHEN typeof({column}) IN ('text', 'blob') THEN substr({data}, 1, {max_bytes})"
-    return f"typeof({column}), {shown} ELSE {column} END, length({data})"
+    part = f"ifnull(substr({data}, {start + 1}, {max_bytes}), x'')"  # substr() of an empty blob is NULL
+    return f"typeof({column}), iif(typeof({column}) IN ('text', 'blob'), {part}, {column}), length({data})"
 
 
-def _cell(kind: str, value: Any, length: int | None) -> list[Any]:
-    """Format a SQL value for display, as a list of three items: its type, the text to show, and a
-    length.
-
-    The length is the value's full size in bytes if the text is truncated, and otherwise 0.
-    """
-    if not isinstance(value, bytes):
-        return [kind, "NULL" if value is None else str(value), 0]
-    full_length = length if length and length > len(value) else 0
-    text = value.decode(errors="ignore")  # truncation may have split a character
-    if kind == "text" and not CONTROL_CHARACTERS.search(text):
-        return ["text", text, full_length]
-    return ["blob", value.hex(), full_length]
+def _previews(row: Row) -> list[Cell]:
+    return [_cell(row[at : at + 3], 0) for at in range(0, len(row), 3)]
 
 
-def _key_cell(key: str | bytes) -> list[Any]:
-    is_text = isinstance(key, str)
-    data = key.encode() if isinstance(key, str) else key
-    return _cell("text" if is_text else "blob", data, len(data))
+def _cell(selected: Row, start: int) -> Cell:
+    kind, value, size_bytes = selected
+    if isinstance(value, bytes):
+        return bytes_cell(kind, value, start, size_bytes)
+    return Cell(kind, "NULL" if value is None else str(value))
 
 
-def _encode_key(key: str | bytes) -> str:
-    """Encode a text or binary key as a string for the page's URL parameters."""
-    return f"t{key}" if isinstance(key, str) else f"x{key.hex()}"
-
-
-def _decode_key(named: str) -> str | bytes:
-    """Decode an etcd key from a URL parameter: "t" followed by text, or "x" followed by hex digits.
-
-    Raises GrpcError for invalid hex.
-    """
-    return _decode_hex(named[1:]) if named.startswith("x") else named[1:]
-
-
-def _decode_hex(digits: str) -> bytes:
-    try:
-        return bytes.fromhex(digits)
-    except ValueError:
-        raise GrpcError(Code.INVALID_ARGUMENT, "invalid key: expected hexadecimal digits") from None
-
-
-def _parse_count(text: str) -> int:
-    if not text.isdecimal() or len(text) > 15:
-        raise GrpcError(Code.INVALID_ARGUMENT, "invalid skip parameter: expected a number of rows")
-    return int(text)
+def _row_id(cells: Sequence[Cell], key: Sequence[int]) -> str:
+    """Return a digest of a listed row's primary key, or of all its cells if it has none."""
+    return sha256(ascii([cells[at] for at in key] or cells).encode()).hexdigest()[:16]

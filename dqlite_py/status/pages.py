@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
@@ -12,10 +13,13 @@ from urllib.parse import parse_qs
 from dqlite_py.api.gateway import HTTP_STATUS_BY_CODE
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.web import JSON_CONTENT_TYPE, MAX_PAGE_BODY_BYTES, PageResponse, error_page, send_page
-from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.errors import NoLeader, RequestTimeout, TooManyRequests
+from dqlite_py.http.grpc.service import CallContext, GrpcError
 from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.status.contract import STATUS_PAGE_ALIAS, STATUS_PAGE_PATH, STATUS_PATH_PREFIX, StatusDependencies
 from dqlite_py.status.data_browser import DataBrowser
+from dqlite_py.status.error_texts import explain
+from dqlite_py.status.key_browser import KeyBrowser
 from dqlite_py.status.logins import StatusPageLogins
 from dqlite_py.status.overview import OverviewCollector
 
@@ -27,8 +31,9 @@ CONTENT_TYPES: Final = {
 }
 STATIC_FILES: Final = (
     *("data.html", "style.css", "icon.svg"),
-    *("dom.js", "plot.js", "session.js", "status.js", "data.js", "usage.js"),
+    *("dom.js", "plot.js", "session.js", "status.js", "data.js", "usage.js", "values.js"),
 )
+CATCH_UP_TIMEOUT_S: Final = 2.0  # afterwards, the data browser shows local data as possibly stale
 # Allows only this server's files: no inline script or style, no forms, and no framing by other
 # sites.
 CONTENT_SECURITY_POLICY: Final = (
@@ -58,7 +63,9 @@ class StatusPages:
         self._cluster_name = dependencies.cluster_name
         self._authenticator = authenticator
         self._logins = logins
+        self._replica = dependencies.replica
         self._browser = DataBrowser(dependencies)
+        self._keys = KeyBrowser(dependencies, authenticator.auth_service)
         self._pages = {
             STATUS_PAGE_PATH: "index.html",
             STATUS_PAGE_ALIAS: "index.html",
@@ -101,16 +108,31 @@ class StatusPages:
             "databases": self._browser.list_databases,
             "tables": self._browser.list_tables,
             "rows": self._browser.list_rows,
-            "keys": self._browser.list_keys,
-            "value": self._browser.get_value,
+            "cell": self._browser.get_cell,
+            "keys": self._keys.list_keys,
+            "value": self._keys.get_value,
             "usage": self._browser.report_usage,
         }
         if what not in reads:
             return error_page(404, "404 page not found")
         params = {name: values[-1] for name, values in parse_qs(request.query).items()}
-        return await _json_or_error(
-            lambda: self._logins.run_in_session(request, lambda call: reads[what](call, params))
-        )
+
+        async def read(call: CallContext) -> Any:
+            is_current = await self._catch_up()
+            return await reads[what](call, params) | {"stale": not is_current}
+
+        return await _json_or_error(lambda: self._logins.run_in_session(request, read))
+
+    async def _catch_up(self) -> bool:
+        """Wait briefly until this member has all acknowledged writes, and return whether it has them."""
+        if not self._replica.leader_id:
+            return False
+        try:
+            async with asyncio.timeout(CATCH_UP_TIMEOUT_S):
+                await self._replica.read_barrier()
+        except (TimeoutError, NoLeader, RequestTimeout, TooManyRequests):
+            return False
+        return True
 
 
 async def _json_or_error(work: Callable[[], Awaitable[Any]]) -> PageResponse:
@@ -119,7 +141,7 @@ async def _json_or_error(work: Callable[[], Awaitable[Any]]) -> PageResponse:
         return _json(await work())
     except GrpcError as refused:
         status = HTTP_STATUS_BY_CODE.get(refused.code, HTTPStatus.INTERNAL_SERVER_ERROR)
-        return _json({"error": refused.text}, status)
+        return _json({"error": explain(refused)}, status)
 
 
 def _json(value: Any, status: int = 200) -> PageResponse:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Final
@@ -12,6 +13,9 @@ from dqlite_py.status.formatting import format_size
 from dqlite_py.system.escaping import printable
 
 MAX_ROWS: Final = 1000  # of one table; twice as many groups are kept in memory
+# A group's name ends at the first of these separators after the report's prefix and one more byte.
+_LEVEL_SEPARATOR: Final = re.compile(rb"[/:]")
+_WORD_SEPARATOR: Final = re.compile(rb"[-_.|]")  # only in flat keys, so that "kube-system/" stays whole
 
 
 @dataclass(slots=True)
@@ -105,6 +109,8 @@ class UsageReport:
         self._prefixes = Ranking(order, are_groups_adjacent=True)
         # A consumer is a kind in one namespace, or a prefix outside Kubernetes. Its keys are adjacent.
         self._consumer = self._largest = (b"", Usage())
+        # The current group of flat keys, such as "job-". A group such as "job-2/" can lie between its keys.
+        self._flat_group: tuple[bytes, Usage] | None = None
 
     def add(self, chunk: ScanUsageResponse) -> None:
         """Count the response to ``next_request``."""
@@ -115,10 +121,16 @@ class UsageReport:
             self._add_path(row.path, usage)
         has_more = chunk.HasField("cursor")
         self.next_request = ScanUsageRequest(prefix=self._prefix, cursor=chunk.cursor) if has_more else None
+        if not has_more:
+            self._end_flat_group()
 
     def _add_path(self, path: bytes, usage: Usage) -> None:
         self._total.add(usage)
-        consumer = path[: path.find(b"/", len(self._prefix) + 1) + 1 or None]
+        level = _LEVEL_SEPARATOR.search(path, len(self._prefix) + 1)
+        if not (level or b"/" in path) and (word := _WORD_SEPARATOR.search(path, len(self._prefix) + 1)):
+            self._add_flat_key(path[: word.end()], usage)
+            return
+        consumer = path[: level.end()] if level else path
         self._prefixes.add(consumer, usage)
         # All objects of a directory have the same kind and namespace, whatever their names are.
         if key := parse_key(path + b"name" if path.endswith(b"/") else path):
@@ -130,8 +142,23 @@ class UsageReport:
             self._consumer[1].add(usage)
         else:
             self._consumer = (consumer, usage)
-        if self._consumer[1].size_bytes() > self._largest[1].size_bytes():
-            self._largest = self._consumer
+        self._note_consumer(self._consumer)
+
+    def _add_flat_key(self, group: bytes, usage: Usage) -> None:
+        if self._flat_group is None or self._flat_group[0] != group:
+            self._end_flat_group()
+            self._flat_group = (group, Usage())
+        self._flat_group[1].add(usage)
+        self._note_consumer(self._flat_group)
+
+    def _end_flat_group(self) -> None:
+        if self._flat_group is not None:
+            self._prefixes.add(*self._flat_group)
+            self._flat_group = None
+
+    def _note_consumer(self, consumer: tuple[bytes, Usage]) -> None:
+        if consumer[1].size_bytes() > self._largest[1].size_bytes():
+            self._largest = consumer
 
     def describe_largest(self) -> str:
         """Return a printable sentence, without a period, that names the largest consumer. It is empty without keys."""

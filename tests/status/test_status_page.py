@@ -175,7 +175,7 @@ def test_top_runs_until_q_is_pressed(server: ServerProcess) -> None:
 
 def test_the_data_browser_requires_a_login_with_the_cluster_token(server: ServerProcess) -> None:
     assert request_json(server, "login") == (200, {"users": False, "closed": ""})
-    for what in ("databases", "tables", "rows", "keys", "value"):
+    for what in ("databases", "tables", "rows", "cell", "keys", "value"):
         assert request_json(server, f"data/{what}")[0] == 401
         # The cluster token is not a session id.
         assert request_json(server, f"data/{what}", TOKEN)[0] == 401
@@ -194,20 +194,19 @@ def test_the_data_browser_requires_a_login_with_the_cluster_token(server: Server
     login = session["login"]
 
     _, shown = request_json(server, "data/keys", login, prefix="many/")
-    assert [one["key"] for one in shown["keys"]][-1] == ["text", "many/49", 0]
-    assert shown["more"]
-    _, shown = request_json(server, "data/keys", login, prefix="many/", after=shown["keys"][-1]["id"])
-    assert (len(shown["keys"]), shown["more"]) == (10, False)
-    _, shown = request_json(server, "data/keys", login, after="tmany/57")
+    assert [one["key"] for one in shown["keys"]][-1] == ["text", "many/49", 0, 7, 7]
+    _, shown = request_json(server, "data/keys", login, prefix="many/", **{"from": shown["next"]})
+    assert (len(shown["keys"]), shown["previous"], shown["next"]) == (10, "tmany/00", None)
+    _, shown = request_json(server, "data/keys", login, **{"from": "tmany/58"})
     assert [one["id"] for one in shown["keys"]] == ["tmany/58", "tmany/59", "xff00"]
-    _, shown = request_json(server, "data/keys", login, after="xff00")
-    assert shown == {"keys": [], "more": False}
+    _, shown = request_json(server, "data/keys", login, prefix="many/", **{"from": "xff01"})
+    assert (shown["keys"], shown["skipped"], shown["total"]) == ([], 60, 60)
     _, shown = request_json(server, "data/keys", login, prefix="app/")
     large, pod = shown["keys"]
-    assert pod["value"] == ["blob", b"k8s\0\x01Pod".hex(), 0]
-    assert large["value"] == ["text", "ä" * 100, 200_000]
+    assert pod["value"] == ["text", "k8s\0\x01Pod", 0, 8, 8]
+    assert large["value"] == ["text", "ä" * 100, 0, 200, 200_000]
     _, found = request_json(server, "data/value", login, key="tapp/large")
-    assert found["value"] == ["text", "ä" * (1 << 15), 200_000]
+    assert found["value"] == ["text", "ä" * (1 << 15), 0, 1 << 16, 200_000]
     assert request_json(server, "data/value", login, key="tnone")[0] == 404
     assert request_json(server, "data/value", login, key="xzz")[0] == 400
     assert request_json(server, "data/rows", login, database="none", table="x")[0] == 404
@@ -222,7 +221,7 @@ def test_the_columns_of_a_very_wide_table_are_truncated(server: ServerProcess) -
     _, session = request_json(server, "login", body={"name": "", "password": TOKEN})
     status, shown = request_json(server, "data/rows", session["login"], database="wide", table="wide")
     assert (status, len(shown["columns"]), shown["of"]) == (200, 600, 700)
-    assert [shown["rows"][0][at] for at in (0, 599)] == [["integer", "1", 0], ["text", "last", 0]]
+    assert [shown["rows"][0]["cells"][at][:2] for at in (0, 599)] == [["integer", "1"], ["text", "last"]]
 
 
 def test_a_full_database_is_reported_until_the_remedy_is_applied(server: ServerProcess, capsys) -> None:
@@ -256,7 +255,7 @@ def test_users_see_only_the_keys_that_they_may_read(server: ServerProcess, capsy
     _, shown = request_json(server, "data/keys", session["login"])
     assert [one["id"] for one in shown["keys"]] == ["tapp/large", "tapp/pod"]
     assert request_json(server, "data/value", session["login"], key="tmany/01")[0] == 404
-    assert request_json(server, "data/databases", session["login"]) == (200, [])
+    assert request_json(server, "data/databases", session["login"])[1]["databases"] == []
     eventually(lambda: request_json(server, "now")[1]["auth_enabled"], "the page shows authentication")
     for command in ("status", "top"):
         capsys.readouterr()

@@ -178,6 +178,23 @@ def test_a_chunk_is_refused_if_permissions_change_meanwhile(before: AuthState, m
         scan(etcd, UsageReport())
 
 
+@pytest.mark.parametrize("separator", ":-_.|")
+@pytest.mark.parametrize("chunk_rows", [1, 1000])
+def test_keys_are_grouped_at_other_separators(separator: str, chunk_rows: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scanning, "CHUNK_ROWS", chunk_rows)
+    monkeypatch.setattr(reporting, "MAX_ROWS", 2)
+    etcd, group = SingleEtcd(), f"session{separator}"
+    etcd.put(b"/my-blobs/a", bytes(2000))
+    for number in range(10):
+        etcd.put(f"{group}{number}".encode(), bytes(300))
+        etcd.put(f"{group}{number}/a".encode(), b"")  # lies between the keys of the group
+    report = scan(etcd, UsageReport())
+    rows = [(row["name"], row["keys"]) for row in report.as_json(2)["prefixes"]["rows"]]
+    assert rows == [(group, 20 if separator == ":" else 10), ("/my-blobs/", 1)]
+    assert f" {group}, " in report.describe_largest()
+    assert scan(etcd, UsageReport(group.encode())).as_json(2)["prefixes"]["rows"][0]["name"] == f"{group}0"
+
+
 def test_long_keys_make_chunks_short_and_are_grouped_by_their_beginning() -> None:
     etcd, chunks = SingleEtcd(), list[ScanUsageResponse]()
     for number in range(5):

@@ -1,9 +1,9 @@
 // The read-only browser for keys and tables. The URL's fragment selects the view.
 
 import { element, fetchJson, userText, withCommands } from "./dom.js";
-import { measure } from "./plot.js";
 import { LOGIN, logOut, read } from "./session.js";
-import { usage } from "./usage.js";
+import { readUsage, usage } from "./usage.js";
+import { cell, count, inForms } from "./values.js";
 
 const [places, shown, leave] = ["#places", "#shown", "#leave"].map((one) => document.querySelector(one));
 let latestView = 0; // a slow response must not replace a later view, or follow a logout
@@ -74,62 +74,10 @@ leave.addEventListener("click", async () => {
     if (view === latestView) await logIn();
   } catch (error) {
     if (view !== latestView) return;
-    shown.replaceChildren(refusal(`The server did not confirm the logout (${error.message}). This tab is logged out, but other tabs may not be. Log out again when the server responds.`));
+    shown.replaceChildren(refusal(`The logout is not confirmed, so only this tab is logged out: ${error.message}.`));
     leave.hidden = false;
   }
 });
-
-// --- values ---------------------------------------------------------------------------------------
-// A value is an array of its type, the text to show, and its full size if that text is truncated.
-function cell(value) {
-  const [kind, text, whole] = value;
-  if (kind === "null") return element("span", { class: "null" }, text);
-  const content = userText(kind === "blob" ? legible(bytesOf(value)) : text, { class: `mono ${kind}` });
-  return whole ? element("div", {}, content, element("small", {}, `… ${measure(whole, "bytes")}`)) : content;
-}
-
-const legible = (bytes) =>
-  [...bytes].map((one) => (one > 31 && one < 127 ? String.fromCharCode(one) : "·")).join("");
-
-function bytesOf([kind, text]) {
-  if (kind !== "blob") return new TextEncoder().encode(text);
-  return Uint8Array.from(text.match(/../g) ?? [], (pair) => parseInt(pair, 16));
-}
-
-function dump(value) {
-  const lines = [];
-  const bytes = bytesOf(value);
-  for (let start = 0; start < bytes.length; start += 16) {
-    const row = [...bytes.slice(start, start + 16)];
-    const hex = row.map((one) => one.toString(16).padStart(2, "0")).join(" ");
-    lines.push(`${start.toString(16).padStart(5, "0")}  ${hex.padEnd(47)}  ${legible(row)}`);
-  }
-  return lines.join("\n");
-}
-
-function asJson(value) {
-  try {
-    return value[2] ? undefined : JSON.stringify(JSON.parse(value[1]), null, 2);
-  } catch {
-    return undefined;
-  }
-}
-
-function inForms(value) {
-  const forms = { Text: value[0] === "blob" ? undefined : value[1], JSON: value[0] === "text" ? asJson(value) : undefined, Hex: dump(value) };
-  const box = element("pre", { tabindex: 0, "aria-label": "Value" });
-  const buttons = Object.entries(forms).filter(([, text]) => text !== undefined).map(([name, text]) => {
-    const button = element("button", { type: "button" }, name);
-    button.addEventListener("click", () => {
-      box.textContent = text;
-      buttons.forEach((one) => one.setAttribute("aria-pressed", one === button));
-    });
-    return button;
-  });
-  (buttons.find((one) => one.textContent === "JSON") ?? buttons[0]).click();
-  const cut = value[2] ? element("p", { class: "note" }, `Truncated. The full value has ${measure(value[2], "bytes")}.`) : "";
-  return element("div", {}, element("div", { class: "forms", role: "group", "aria-label": "Show as" }, ...buttons), cut, box);
-}
 
 // --- pages ----------------------------------------------------------------------------------------
 function table(label, heads, rows) {
@@ -142,58 +90,116 @@ function table(label, heads, rows) {
 }
 
 const line = (...cells) => element("tr", {}, ...cells.map((one) => element("td", {}, one)));
-const more = (where) => element("p", {}, element("a", { href: at(where), class: "more" }, "Next page"));
+const note = (...parts) => element("p", { class: "note" }, ...parts);
+const link = (where, ...parts) => element("a", { href: at(where) }, ...parts);
+const only = (where, ...names) => Object.fromEntries(Object.entries(where).filter(([name]) => names.includes(name)));
 
-async function keys({ prefix = "", after = "" }) {
-  const { keys: found, more: goesOn } = await read("keys", { prefix, after });
-  const search = element("form", { role: "search", class: "search" }, field("Key prefix", { name: "prefix", value: prefix, required: false, autocomplete: "off", spellcheck: "false" }), element("button", {}, "Search"));
-  search.addEventListener("submit", (event) => {
+function facts(texts) {
+  const fact = ([name, text]) => element("div", {}, element("dt", {}, name), element("dd", {}, text));
+  return element("dl", { class: "facts" }, ...Object.entries(texts).map(fact));
+}
+
+// Shows a position, and links to the adjacent pages. `previous` and `next` are values for the URL's `parameter`.
+function pager(position, where, parameter, { previous, next }) {
+  const step = (value, rel, text) => (value === null ? "" : element("a", { href: at({ ...where, [parameter]: value }), rel }, text));
+  return element("nav", { class: "pager", "aria-label": "Position" }, element("span", {}, position), step(previous, "prev", "Previous"), step(next, "next", "Next"));
+}
+
+function span(noun, skipped, length, total) {
+  if (!length) return `No more ${noun.toLowerCase()}`;
+  return `${noun} ${count(skipped + 1)}–${count(skipped + length)}${total === undefined ? "" : ` of ${count(total)}`}`;
+}
+
+// Shows a value. A long one comes in parts, and `where.parts` lists the first byte of each part so far.
+function valueParts(value, where) {
+  const [, , start, end, size] = value;
+  const starts = (where.parts ?? "0").split(",");
+  const adjacent = { previous: starts.slice(0, -1).join() || null, next: end < size ? [...starts, end].join() : null };
+  return [end - start < size ? pager(span("Bytes", start, end - start, size), where, "parts", adjacent) : "", inForms(value)];
+}
+
+const partStart = ({ parts = "0" }) => parts.split(",").at(-1);
+
+function searchForm(prefix) {
+  const form = element("form", { role: "search", class: "search" }, field("Key prefix", { name: "prefix", value: prefix, required: false, autocomplete: "off", autocapitalize: "off", spellcheck: "false" }), element("button", {}, "Search"));
+  form.addEventListener("submit", (event) => {
     event.preventDefault();
-    location.hash = at({ prefix: new FormData(search).get("prefix") });
+    go(at({ prefix: new FormData(form).get("prefix") }));
   });
-  const rows = found.map((one) =>
-    line(element("a", { href: at({ key: one.id }) }, cell(one.key)), cell(one.value), `${one.revision}`),
+  return form;
+}
+
+function keys(found, where) {
+  const lines = found.keys.map(({ id, key, value, revision }) =>
+    line(link({ ...where, key: id }, cell(key)), link({ ...where, key: id }, cell(value)), `${revision}`),
   );
+  const position = () => (found.total ? pager(span("Keys", found.skipped, lines.length, found.total), where, "from", found) : "");
   return [
     element("h1", {}, "etcd keys"),
-    search,
-    rows.length ? table("Keys", ["Key", "Value", "Revision"], rows) : element("p", {}, "No keys found. Keys that you may not read are hidden."),
-    goesOn ? more({ prefix, after: found.at(-1).id }) : "",
+    searchForm(where.prefix ?? ""),
+    found.restricted ? note("Keys that you may not read are hidden.") : "",
+    position() || element("p", {}, "No keys found."),
+    ...(lines.length ? [table("Keys", ["Key", "Value", "Revision"], lines), found.next === null ? "" : position()] : []),
   ];
 }
 
-async function one({ key }) {
-  const found = await read("value", { key });
-  const facts = { Created: `revision ${found.created}`, Modified: `revision ${found.modified}`, Version: `${found.version}`, Lease: found.lease || "none" };
+function keyValue(found, where) {
   return [
     element("h1", { class: "name" }, cell(found.key)),
-    element("dl", { class: "facts" }, ...Object.entries(facts).map(([name, text]) => element("div", {}, element("dt", {}, name), element("dd", {}, text)))),
-    inForms(found.value),
+    facts({ Size: `${count(found.value[4])} bytes`, Created: `revision ${found.created}`, Modified: `revision ${found.modified}`, Version: `${found.version}`, Lease: found.lease || "none" }),
+    ...valueParts(found.value, where),
   ];
 }
 
-async function tables({ database }) {
-  const found = await read("tables", { database });
-  const links = found.map(({ name }) => element("li", {}, element("a", { href: at({ database, table: name }) }, userText(name))));
+function tables(found, { database }) {
+  const links = found.tables.map((name) => element("li", {}, link({ database, table: name }, userText(name))));
   return [element("h1", { class: "name" }, userText(database)), links.length ? element("ul", { class: "tables" }, ...links) : element("p", {}, "This database has no tables.")];
 }
 
-async function rows({ database, table: name, skip = "0" }) {
-  const found = await read("rows", { database, table: name, skip });
+function rows(found, where) {
+  const { columns, skipped } = found;
+  const lines = found.rows.map(({ cells, id }, row) =>
+    line(...cells.map((value, index) => link({ ...where, row: skipped + row, id, column: columns[index] }, cell(value)))),
+  );
+  const total = found.next === null ? skipped + lines.length : undefined; // counting would read the whole table
+  const position = () => (total === 0 ? "" : pager(span("Rows", skipped, lines.length, total), where, "skip", found));
   return [
-    element("h1", { class: "name" }, userText(name)),
-    element("p", { class: "note" }, "in ", element("a", { href: at({ database }) }, userText(database))),
-    found.of > found.columns.length ? element("p", { class: "note" }, `Showing the first ${found.columns.length} of ${found.of} columns.`) : "",
-    found.rows.length ? table(name, found.columns, found.rows.map((row) => line(...row.map(cell)))) : element("p", {}, "This table has no rows."),
-    found.more ? more({ database, table: name, skip: Number(skip) + found.rows.length }) : "",
+    element("h1", { class: "name" }, userText(where.table)),
+    found.of > columns.length ? note(`Showing the first ${columns.length} of ${found.of} columns.`) : "",
+    position() || element("p", {}, "This table has no rows."),
+    ...(lines.length ? [table(where.table, columns, lines), found.next === null ? "" : position()] : []),
   ];
 }
 
-async function databaseLinks(where) {
-  const link = (text, target, isHere) => element("a", { href: at(target), "aria-current": isHere && "true" }, text);
-  const links = (await read("databases")).map(({ name }) => link(userText(name), { database: name }, name === where.database));
-  return [link("etcd keys", { prefix: "" }, !where.database), ...links];
+function tableCell({ value }, where) {
+  const size = value[4] ? { Size: `${count(value[4])} bytes` } : {};
+  return [
+    element("h1", { class: "name" }, userText(where.column)),
+    facts({ Table: userText(where.table), Row: count(Number(where.row) + 1), Type: value[0], ...size }),
+    ...valueParts(value, where),
+  ];
 }
+
+// Returns how to read and to draw the view that the URL selects, and the text and target of its link back.
+function viewAt(where) {
+  const reading = (what) => () => read(what, { ...where, start: partStart(where) });
+  if ("usage" in where) return [() => readUsage(where.usage), usage, where.usage && ["all usage", { usage: "" }]];
+  if ("key" in where) return [reading("value"), keyValue, ["the keys", { prefix: "", ...only(where, "prefix", "from") }]];
+  if ("column" in where) return [reading("cell"), tableCell, ["the rows", only(where, "database", "table", "skip")]];
+  if ("table" in where) return [reading("rows"), rows, ["the tables", only(where, "database")]];
+  if (where.database) return [reading("tables"), tables];
+  return [reading("keys"), keys, where.prefix && ["all keys", { prefix: "" }]];
+}
+
+async function drawDatabaseLinks(where, view) {
+  const tab = (text, target, isHere) => element("a", { href: at(target), "aria-current": isHere && "true" }, text);
+  const { databases } = await read("databases");
+  const tabs = databases.map((name) => tab(userText(name), { database: name }, name === where.database));
+  if (view === latestView) places.replaceChildren(tab("etcd keys", { prefix: "" }, !where.database), ...tabs);
+}
+
+const staleNotice = () =>
+  element("p", { class: "notice warning", role: "status" }, "This data may be stale. It is this server's own copy, and the cluster did not confirm that it is current. See the ", element("a", { href: "/" }, "status page"), ".");
 
 async function show() {
   const where = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
@@ -203,28 +209,37 @@ async function show() {
   for (const tab of document.querySelectorAll("header nav a[href*=data]")) {
     tab.ariaCurrent = Boolean(tab.hash) === isUsage ? "page" : null;
   }
-  const page = isUsage ? usage : where.key ? one : where.table ? rows : where.database ? tables : keys;
   if (!sessionStorage.getItem(LOGIN)) return logIn();
   leave.hidden = false;
+  const [fetchData, draw, parent] = viewAt(where);
+  const back = parent ? element("a", { href: at(parent[1]), class: "back" }, `Back to ${parent[0]}`) : "";
   try {
     if (isUsage) shown.replaceChildren(element("h1", {}, "Counting keys…"));
-    const links = isUsage ? [] : await databaseLinks(where);
-    if (view === latestView) places.replaceChildren(...links);
-    const parts = await page(where);
-    if (view !== latestView) return undefined;
-    shown.replaceChildren(...parts.filter((part) => part !== ""));
+    const [found] = await Promise.all([fetchData(), isUsage ? places.replaceChildren() : drawDatabaseLinks(where, view)]);
+    if (view === latestView) shown.replaceChildren(found.stale ? staleNotice() : "", back, ...draw(found, where));
   } catch (error) {
     if (view !== latestView) return undefined;
     if (error.status === 401) await logIn();
-    else shown.replaceChildren(refusal(`${error.message}.`));
+    else shown.replaceChildren(back, refusal(`${error.message}.`));
   }
   return undefined;
 }
 
-addEventListener("hashchange", async () => {
+async function navigate() {
   await show();
   const heading = shown.querySelector("h1");
   heading?.setAttribute("tabindex", -1); // lets a screen reader announce the new view
   heading?.focus();
+}
+
+// Opens a view. The browser reports no change if it is the current one, which must still be read again.
+function go(hash) {
+  if (hash === location.hash) navigate();
+  else location.hash = hash;
+}
+
+addEventListener("hashchange", navigate);
+addEventListener("click", ({ target }) => {
+  if (location.hash && target.closest("a")?.href === location.href) navigate();
 });
 show();

@@ -9,13 +9,41 @@ export function element(name, attributes = {}, ...children) {
   return node;
 }
 
-// Characters that are invisible or change the direction of text.
-const HIDDEN = /[\p{Cc}\p{Cf}\p{Cs}\p{Co}\p{Cn}\u2028\u2029]/gu;
+// Characters that are invisible, look like a space, or change the direction of text. A lone surrogate
+// stands for a byte that is not UTF-8.
+const HIDDEN = /(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}\u2800]/u;
+// Spaces that are easy to miss or to miscount.
+const SPACES = /^ +| +$| {2,}/mu;
+// A combining accent, which can look the same as part of an accented letter.
+const ACCENT = /\p{M}/u;
+const SPECIAL = new RegExp(`(${SPACES.source})|(${HIDDEN.source})|${ACCENT.source}`, "gmu");
+const ESCAPES = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
+const LAYOUT = { "\n": "newline", "\t": "tab" };
 
-// Renders a user's text on one line, with every invisible character escaped.
-export function userText(text, attributes = {}) {
-  const shown = text.replace(HIDDEN, (one) => `\\u{${one.codePointAt(0).toString(16)}}`);
-  return element("bdi", attributes, shown);
+export const hex = (byte) => byte.toString(16).padStart(2, "0");
+export const isRawByte = (code) => code >= 0xdc80 && code <= 0xdcff;
+
+function escaped(character) {
+  const code = character.codePointAt(0);
+  return ESCAPES[character] ?? (code < 0x80 || isRawByte(code) ? `\\x${hex(code & 0xff)}` : `\\u{${code.toString(16)}}`);
+}
+
+// Renders a user's text so that different texts look different. Escapes are highlighted, which tells
+// them from a stored backslash. With `multiline`, newlines and tabs are marked instead of escaped.
+export function userText(text, attributes = {}, { multiline = false } = {}) {
+  const node = element("bdi", attributes);
+  let done = 0;
+  for (const { 0: found, 1: spaces, 2: hidden, index } of text.matchAll(SPECIAL)) {
+    const accented = text.slice(Math.max(0, index - 1), index) + found;
+    if (!spaces && !hidden && accented === accented.normalize()) continue;
+    const mark = spaces ? "spaces" : multiline && LAYOUT[found];
+    if (index > done) node.append(text.slice(done, index));
+    if (!mark && node.lastChild?.className === "escape") node.lastChild.firstChild.appendData(escaped(found));
+    else node.append(element("span", { class: mark || "escape" }, mark ? found : escaped(found)));
+    done = index + found.length;
+  }
+  node.append(text.slice(done));
+  return node;
 }
 
 // Renders one of our own messages, in which backticks mark commands.
@@ -24,8 +52,9 @@ export function withCommands(text) {
 }
 
 export async function fetchJson(path, options = {}, timeoutMs = 15000) {
-  const response = await fetch(path, { ...options, signal: AbortSignal.timeout(timeoutMs) });
-  const body = await response.json();
-  if (!response.ok) throw Object.assign(new Error(body.error), { status: response.status });
+  const unreachable = () => Promise.reject(new Error("the server did not respond. Check that it is running, and try again"));
+  const response = await fetch(path, { ...options, signal: AbortSignal.timeout(timeoutMs) }).catch(unreachable);
+  const body = await response.json().catch(() => ({ error: `the server's response (HTTP ${response.status}) is unreadable. Try again` }));
+  if (!response.ok || body.error) throw Object.assign(new Error(body.error), { status: response.status });
   return body;
 }

@@ -3,9 +3,9 @@
 import { element, userText } from "./dom.js";
 import { measure } from "./plot.js";
 import { read } from "./session.js";
+import { count } from "./values.js";
 
 const TIMEOUT_MS = 300000;
-const count = (number) => number.toLocaleString("en-US");
 const size = (bytes) => measure(bytes, "bytes");
 const bytesOf = (row) => row.live_bytes + row.history_bytes;
 
@@ -39,14 +39,13 @@ function ranking(heading, { rows, others, exact }, label) {
   );
 }
 
-export async function usage({ usage: prefix }) {
-  const report = await readUsage(prefix);
+export function usage(report, { usage: prefix }) {
   const { total } = report;
   const fact = (name, text, kind) => element("div", {}, element("dt", { class: kind }, name), element("dd", {}, text));
   const named = ({ name }) => (name ? userText(name) : element("i", {}, "Cluster-scoped"));
   const linked = ({ name, name_hex: hex }) => {
     const text = userText(name, { class: "mono" });
-    return name.endsWith("/") && hex !== prefix ? element("a", { href: `#usage=${hex}` }, text) : text;
+    return /[/:_.|-]$/.test(name) && hex !== prefix ? element("a", { href: `#usage=${hex}` }, text) : text;
   };
   return [
     element("h1", { class: "name" }, ...(prefix ? ["Usage of ", userText(report.prefix, { class: "mono" })] : ["Keyspace usage"])),
