@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, Final, cast
 
 from dqlite_py.embedded.thread import MemberThread
@@ -19,7 +19,7 @@ from dqlite_py.session.settings import Consistency
 from dqlite_py.session.statements import ParameterValues
 from dqlite_py.session.values import has_adapter
 from dqlite_py.sql.callbacks import decode_registrations
-from dqlite_py.sql.values import decode_callback_names, decode_connection_state, encode_error
+from dqlite_py.sql.values import decode_callback_names, decode_serialized_state, encode_error
 from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqltext import Analysis
 from dqlite_py.user_sql.app_functions import AppFunctions
@@ -47,7 +47,7 @@ def read_directly(
     if level.level == sql_pb2.LINEARIZABLE and not _try_read_barrier(member):
         return None
     counters, interruptions = session.session_state.counters, session.servers.interruptions  # a view may read them
-    state = DEFAULT_CONNECTION_STATE if counters is None else _decode_counters(counters.SerializeToString())
+    state = DEFAULT_CONNECTION_STATE if counters is None else decode_serialized_state(counters.SerializeToString())
     run = run_direct_query if session.functions.callbacks is None else partial(_run_with_functions, session.functions)
 
     def query(connection: object) -> DirectQueryResult | Exception | None:
@@ -60,12 +60,6 @@ def read_directly(
     if session.servers.interruptions != interruptions:
         raise interrupted_error()
     return None
-
-
-@lru_cache(maxsize=64)
-def _decode_counters(serialized: bytes) -> ConnectionState:
-    """The state depends on nothing else, so a cached one is never stale."""
-    return decode_connection_state(sql_pb2.Connection.FromString(serialized))
 
 
 def _run_with_functions(

@@ -96,7 +96,7 @@ class Session:
         self.consistency = Consistency.parse(settings.consistency)
         self.keys = keys = keys or IdempotencyKeyGenerator()
         busy_timeout_s = settings.timeout_s if settings.busy_timeout_s is None else settings.busy_timeout_s
-        self.session_state = state = state or SessionState(settings.foreign_keys, busy_timeout_s)
+        self.session_state = state = state or SessionState(settings.foreign_keys, busy_timeout_s, has_time_zone=True)
         state.is_read_only = settings.mode == "ro"
         self.functions = ConnectionFunctions()
         self.temporary_tables = TemporaryTables(servers, settings.database)
@@ -177,6 +177,7 @@ class Session:
     def require_usable(self) -> None:
         """Raise an error unless the session can run a statement. A failed commit is forgotten."""
         self.require_open()
+        self.session_state.follow_time_zone()
         if self.state is State.COMMIT_FAILED:
             self._move(Event.END, None)
         elif self.state is State.LOST:
@@ -240,6 +241,7 @@ class Session:
         self, sql: str, values: ParameterValues = (), consistency: str | None = None, begin: AutoBegin | None = None
     ) -> ResultSet:
         """Run one statement with one set of parameters, and return its result. See ``run``."""
+        self.session_state.follow_time_zone()
         analysis = analyze(sql)
         if analysis.is_query and self.state is _IDLE and begin is None and not self.session_state.defers_keys:
             if self.temporary_tables.hold_id:
@@ -269,6 +271,7 @@ class Session:
         request; a query has one. ``consistency`` overrides the setting for a query. With ``begin``, a
         statement outside a transaction begins one, and a plain BEGIN takes the write lock.
         """
+        self.session_state.follow_time_zone()
         if analysis.verb in CONTROL_VERBS:
             await self.guarded(self._run_control(require_control(analysis), chunks[0], begin))
             return ResultSet()

@@ -16,6 +16,7 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import Error, IntegrityError, OperationalError
 from dqlite_py.session.rows import ResultSet
 from dqlite_py.sqltext import DML_VERBS, Analysis, Pragma
+from dqlite_py.system.time_zone import local_zone_checksum
 
 log = logging.getLogger(__name__)
 
@@ -48,9 +49,11 @@ def warn_of_ignored_pragma(name: str) -> None:
 class SessionState:
     """The pragmas and change counters that SQLite would store for one connection."""
 
-    def __init__(self, foreign_keys: bool | None, busy_timeout_s: float) -> None:
+    def __init__(self, foreign_keys: bool | None, busy_timeout_s: float, *, has_time_zone: bool = False) -> None:
+        """With ``has_time_zone``, the client is this process. Otherwise it accepts the server's time zone."""
         self.state = sql_pb2.Connection(foreign_keys=foreign_keys)
-        self.counters: sql_pb2.Connection | None = None  # the counters alone, once any is set
+        self.counters: sql_pb2.Connection | None = None  # the counters and the time zone alone, once any is set
+        self._has_time_zone, self._time_zone = has_time_zone, 0
         self.own_commit_version = 0  # the database's version after this connection's latest commit
         self.query_only = False
         self.defers_keys = False  # PRAGMA defer_foreign_keys, until a transaction on the leader takes it over
@@ -64,11 +67,19 @@ class SessionState:
         self.busy_timeout_ms = timeout_ms
         self.state.busy_timeout_ms = math.ceil(timeout_ms / max(1, math.ceil(timeout_ms / MAX_LEADER_WAIT_MS)))
 
+    def follow_time_zone(self) -> None:
+        """Make the next statement carry the current time zone, which the program can change with ``time.tzset``."""
+        if self._has_time_zone and (zone := local_zone_checksum()) != self._time_zone:
+            self.state.time_zone = self._time_zone = zone
+            self._changed = True
+            self._update_counters()
+
     def state_for_query(self, analysis: Analysis) -> sql_pb2.Connection | None:
         """Return the per-connection state (pragmas and change counters) to send with a query.
 
         The pragmas are included only if the query may depend on them. The counters (changes(),
-        total_changes(), last_insert_rowid()) are always included, because a view may read them.
+        total_changes(), last_insert_rowid()) and the time zone are always included, because a view
+        may use them.
         """
         return self.state if analysis.mentions_pragma else self.counters
 
@@ -212,12 +223,16 @@ class SessionState:
     def restore_snapshot(self, snapshot: bytes) -> None:
         """Restore the state from ``snapshot``, after the statements since then were rolled back."""
         self.state.ParseFromString(snapshot)
+        self.state.time_zone = self._time_zone
         self._update_counters()
 
     def _update_counters(self) -> None:
         state = self.state
         self.counters = sql_pb2.Connection(
-            last_insert_rowid=state.last_insert_rowid, changes=state.changes, total_changes=state.total_changes
+            last_insert_rowid=state.last_insert_rowid,
+            changes=state.changes,
+            total_changes=state.total_changes,
+            time_zone=state.time_zone,
         )
 
 

@@ -36,7 +36,6 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import unary_query, values
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.versions import version_at
-from dqlite_py.user_sql.connection_state import DEFAULT_CONNECTION_STATE
 from dqlite_py.user_sql.direct_query import InlineBatch
 from dqlite_py.user_sql.programs import NeedsCallbacks
 from dqlite_py.user_sql.table_access import TableSet
@@ -50,6 +49,7 @@ MAX_PROFILED_QUERIES: Final = 1024
 RUSAGE_SCOPE: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # for non-Linux
 MAX_SQL_CHARS: Final = 4096
 MAX_STATEMENT_BYTES: Final = 64 << 10  # decoding the parameters takes time too
+MAX_STATE_BYTES: Final = 1 << 10  # it becomes the key of a cache, and unknown fields can have any size
 # CPU time is measured for this long after a slow query. That costs a system call, so queries share a reading.
 CPU_SAMPLING_PERIOD_S: Final = 10.0
 MAX_CPU_READING_AGE_S: Final = 0.0005
@@ -335,11 +335,9 @@ class InlineQueryRunner:
         statement = request.statement
         if statement.ByteSize() > MAX_STATEMENT_BYTES or len(runs := statement.parameters) > 1:
             return None
-        state = (
-            values.decode_connection_state(request.connection)
-            if request.HasField("connection")
-            else DEFAULT_CONNECTION_STATE
-        )
+        if len(serialized := request.connection.SerializeToString()) > MAX_STATE_BYTES:
+            return None
+        state = values.decode_serialized_state(serialized)
         parameters = values.decode_parameter_set(runs[0]) if runs else ()
         registered = values.decode_registered_names(request)
         try:

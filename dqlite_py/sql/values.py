@@ -79,7 +79,14 @@ def decode_connection_state(connection: pb.Connection, version: int = 0) -> Conn
         connection.qualify_columns,
         connection.has_read_default_keys,
         connection.secure_delete,
+        connection.time_zone,
     )
+
+
+@lru_cache(maxsize=64)
+def decode_serialized_state(serialized: bytes) -> ConnectionState:
+    """Decode a ``pb.Connection`` without a database version. The queries of a client mostly repeat the same one."""
+    return decode_connection_state(pb.Connection.FromString(serialized))
 
 
 def decode_query_connection_state(request: pb.QueryRequest, version: int) -> ConnectionState:

@@ -7,7 +7,7 @@ temporary objects only on a connection that belongs to one client.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import pairwise
 from typing import Any, Final, Protocol
@@ -31,6 +31,7 @@ from dqlite_py.user_sql.reserved_names import RESERVED_MESSAGE, ReservedNames, m
 from dqlite_py.user_sql.schema_identity import SchemaHasher
 from dqlite_py.user_sql.schema_trust import may_trust_schema, sqlite_pragmas
 from dqlite_py.user_sql.table_access import MAX_CACHED_STATEMENTS, TableAccess
+from dqlite_py.user_sql.zone_modifiers import find_zone_use
 
 _MAX_CACHED_SQL_BYTES: Final = 16_384  # apsw does not cache longer statements
 # Marks users' statements in apsw's cache; see ``Authorizer``.
@@ -326,6 +327,21 @@ class Authorizer:
             raise NeedsCallbacks
         if names.collations and not self.known_collations().isdisjoint(names.collations):
             raise NeedsCallbacks
+
+    def refuse_zone_modifiers(self, runs: Sequence[Any]) -> None:
+        """Raise OtherTimeZone if the current statement uses the time zone with one of these parameter sets.
+
+        The verdict holds for the schema of the last refresh. This may compile the statement, and raise its errors.
+        """
+        touched, current = self.table_access, (self._schema.token, self.state.settings)
+        if touched.zone_use_for != current:
+            with self._disabled():
+                schema = self._schema.zone_modifiers(self._connection)
+            self._writes = self._calls = 0
+            touched.zone_use = find_zone_use(self._connection, self.sql, self._parameters, schema, touched)
+            touched.zone_use_for = current
+        if touched.zone_use is not None:
+            touched.zone_use.refuse(runs)
 
     def known_collations(self) -> frozenset[str]:
         """Return the collations of the server, and those that the schema named at its last refresh."""

@@ -13,6 +13,8 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from dqlite_py.system.time_zone import local_zone_checksum
+
 
 class ConnectionState(NamedTuple):
     """The pragma settings and counters of one client's connection, named as in SQLite."""
@@ -30,6 +32,7 @@ class ConnectionState(NamedTuple):
     qualify_columns: bool = False  # result columns that come from a table are named table.column
     has_read_default_keys: bool = False  # so ``foreign_keys`` may only restore the default
     secure_delete: bool = False  # ON instead of FAST
+    time_zone: int = 0  # its checksum; 0 accepts the server's zone
 
 
 BOOLEAN_PRAGMAS = ConnectionState._fields[1:4]  # pragmas that are off unless a client enables them
@@ -128,6 +131,7 @@ class ConnectionStateEmulator:
         self.drops_without_cascade = False
         self.qualify_columns = False
         self.is_stateless_client = False
+        self.is_in_other_zone = False
         self._data_version = _PragmaTable("data_version", {"data_version": 0})
         self._data_version.install(connection)
         # SQLite would reveal the path of the file on this member.
@@ -143,6 +147,7 @@ class ConnectionStateEmulator:
         self.drops_without_cascade = keys is None or (state.has_read_default_keys and self._default_foreign_keys)
         self.qualify_columns = state.qualify_columns
         self.is_stateless_client = state.is_stateless_client
+        self.is_in_other_zone = state.time_zone != 0 and state.time_zone != local_zone_checksum()
         if keys is None:
             keys = self._default_foreign_keys or state.is_stateless_client
         wanted = (keys, *state[1:4])

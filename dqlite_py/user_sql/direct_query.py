@@ -149,6 +149,10 @@ def _run_direct_query(
         if registered is not None:
             authorizer.require_unaffected_by(registered)
         cursor.execute(rewritten, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache)
+        if authorizer.state.is_in_other_zone:
+            # Only the first step reveals a schema change. The query's open cursor now holds that schema.
+            authorizer.final_table_access(connection, needs_program=False)
+            authorizer.refuse_zone_modifiers((parameters,))
         if inline is None:
             rows = fetch_direct_result(cursor)
         else:

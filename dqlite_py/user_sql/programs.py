@@ -7,7 +7,7 @@ functions of indexes, constraints and generated columns.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing, suppress
 from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple
@@ -71,7 +71,7 @@ class NeedsCallbacks(Exception):
     """The statement has not run, because it may depend on something that its client has registered."""
 
 
-def list_instructions(connection: apsw.Connection, sql: str, parameters: Any) -> Iterator[Any]:
+def list_instructions(connection: apsw.Connection, sql: str, parameters: Any) -> Generator[Any, None, None]:
     """Compile a statement without running it, and yield the rows of EXPLAIN. Raises one of COMPILE_ERRORS.
 
     A pragma can take effect when it is compiled. The caller must not pass one without the authorizer.

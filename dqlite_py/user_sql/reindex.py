@@ -30,6 +30,7 @@ from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.extensions import extensions_of
 from dqlite_py.sqlite.writers import schema_source
 from dqlite_py.sqltext import quote_identifier
+from dqlite_py.sqltext.date_modifiers import ModifierKind
 from dqlite_py.sqltext.lexer import any_case
 from dqlite_py.user_sql.programs import (
     COMPILE_ERRORS,
@@ -39,6 +40,7 @@ from dqlite_py.user_sql.programs import (
     list_instructions,
 )
 from dqlite_py.user_sql.schema_identity import SchemaHasher
+from dqlite_py.user_sql.zone_modifiers import find_schema_modifiers
 
 Connection: TypeAlias = Any  # an apsw connection; its rows are untyped
 
@@ -327,6 +329,7 @@ class SchemaCache:
         self.token: int | None = None  # of the schema at the last refresh
         self._programs: ProgramReader | None = None
         self._unverified_root_pages: frozenset[int] = frozenset()
+        self._zone_modifiers: dict[str, ModifierKind] | None = None
         self.virtual_tables: frozenset[str] = frozenset()  # in lower case; they access others without the authorizer
         self.may_call_changes = False  # possibly from inside a trigger
         self.mentions_fail = False  # a definition may have the conflict clause FAIL
@@ -342,7 +345,7 @@ class SchemaCache:
         return token
 
     def _examine_special_objects(self, session: Connection) -> None:
-        self._special_hash = None
+        self._special_hash = self._zone_modifiers = None
         source = schema_source(session)
         names: Any = session.execute(_VIRTUAL.format(source)).fetchall()
         self.virtual_tables = frozenset(name.decode(errors="replace").lower() for (name,) in names)
@@ -357,6 +360,12 @@ class SchemaCache:
         """Return the reader of compiled programs for the schema. Call ``refresh`` first."""
         self._programs = self._programs or ProgramReader(session)
         return self._programs
+
+    def zone_modifiers(self, session: Connection) -> dict[str, ModifierKind]:
+        """Return the objects that may use the time zone. Call ``refresh`` first."""
+        if self._zone_modifiers is None:
+            self._zone_modifiers = find_schema_modifiers(session, schema_source(session))
+        return self._zone_modifiers
 
     def uses_other_version_index(self, session: Connection, sql: str, parameters: Any) -> bool:
         """Return whether a query uses a SQL index that may be wrong for this SQLite version.

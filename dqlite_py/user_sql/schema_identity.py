@@ -23,7 +23,7 @@ _COLUMN: Final = rb"\s*+%b\s*+(?:(?:asc|desc)\s*+)?" % _NAME
 _TABLE_OR_INDEX_ON_COLUMNS: Final = re.compile(
     rb"create (?:table |(?:unique )?index %b\s++on\s++%b\s*+\(%b(?>,%b)*+\)\Z)" % (_NAME, _NAME, _COLUMN, _COLUMN)
 )
-_SPECIAL_WORD: Final = re.compile(rb"as(?!\w)|fail|" + SERVER_TABLE_PREFIX.encode())
+_SPECIAL_WORD: Final = re.compile(rb"as(?!\w)|fail|localtime|utc(?!\w)|" + SERVER_TABLE_PREFIX.encode())
 
 
 class SchemaHasher:
@@ -36,7 +36,8 @@ class SchemaHasher:
     ``special_hash`` describes the same schema as the last ``current_hash``, without its ordinary tables. It is the
     key of facts that such tables cannot affect, so that a migration does not recompute them at every statement.
     An ordinary table has a short definition, and indexes only on columns. It has no trigger, generated column,
-    partial index, conflict clause FAIL or reserved name. Views, virtual and temporary tables are not ordinary.
+    partial index, conflict clause FAIL, modifier for the time zone or reserved name. Views, virtual and temporary
+    tables are not ordinary.
     """
 
     __slots__ = ("_connection", "_ordinary_rows", "_token", "compilations", "special_hash")

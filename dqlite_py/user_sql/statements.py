@@ -331,6 +331,8 @@ class StatementRunner:
         if self._plan.only_describes:
             self._describe(sql, runs[0] if runs else (), consume, result)
             return
+        if authorizer.state.is_in_other_zone:
+            authorizer.refuse_zone_modifiers(runs)
         cursor.exec_trace = self._make_tracer(result, runs)
         for parameters in runs or [()]:
             authorizer.reset_compiled_write_count()

@@ -15,6 +15,7 @@ import apsw
 
 from dqlite_py.sqltext import fold_case
 from dqlite_py.user_sql.programs import Program
+from dqlite_py.user_sql.zone_modifiers import ZoneUse
 
 TableSet: TypeAlias = frozenset[str] | None
 """A set of lower-case table names, or None for all tables."""
@@ -71,6 +72,8 @@ class TableAccess:
     reported_functions: set[str] = field(default_factory=set)  # by the authorizer, in lower case
     callable_functions: frozenset[str] | None = None  # all that it may call; None if it may call any
     callable_for: object = None  # the schema and the settings for which ``callable_functions`` holds
+    zone_use: ZoneUse | None = None  # None if it cannot depend on the time zone
+    zone_use_for: object = None  # the schema and the settings for which ``zone_use`` holds
     is_savepoint: bool = False  # it creates, releases or rolls back to a savepoint
     changes_schema: bool = False
     has_trigger_writes: bool = False

@@ -17,7 +17,7 @@ from dqlite_py.session.failover import FailoverClient
 from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
 from dqlite_py.session.rows import ResultSet, to_result_set
 from dqlite_py.session.session import Policy, Session
-from dqlite_py.session.session_state import CONNECTION_PRAGMAS, QUERY_ONLY
+from dqlite_py.session.session_state import CONNECTION_PRAGMAS, QUERY_ONLY, SessionState
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.statements import MAX_REQUEST_BYTES
 from dqlite_py.session.states import State
@@ -70,7 +70,8 @@ class HranaConnection:
         # As in libSQL, foreign keys are on: most clients cannot set a pragma for each of their streams.
         settings = Settings(database=database, foreign_keys=True, timeout_s=TIMEOUT_S)
         policy = Policy(caches_queries=False, max_buffered_bytes=MAX_BUFFERED_RESULT_BYTES)
-        self.session = Session(settings, FailoverClient(settings, lambda _address: transport), policy, keys)
+        state = SessionState(settings.foreign_keys, TIMEOUT_S)  # without a time zone, which Hrana does not send
+        self.session = Session(settings, FailoverClient(settings, lambda _address: transport), policy, keys, state)
         self.session.session_state.state.limits_each_statement = True  # however a batch is sent
         self.transport = transport
         self.stored_sql: dict[int, Sql] = {}
