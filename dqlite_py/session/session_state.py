@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from functools import cache
 from sqlite3 import SQLITE_INTERRUPT, SQLITE_NOMEM, SQLITE_READONLY, SQLITE_TOOBIG
 
@@ -53,7 +54,8 @@ class SessionState:
         """With ``has_time_zone``, the client is this process. Otherwise it accepts the server's time zone."""
         self.state = sql_pb2.Connection(foreign_keys=foreign_keys)
         self.counters: sql_pb2.Connection | None = None  # the counters and the time zone alone, once any is set
-        self._has_time_zone, self._time_zone = has_time_zone, 0
+        self._has_time_zone = has_time_zone
+        self._zone_names: object = None  # ``time.tzname`` at the last check; ``time.tzset`` replaces that tuple
         self.own_commit_version = 0  # the database's version after this connection's latest commit
         self.query_only = False
         self.defers_keys = False  # PRAGMA defer_foreign_keys, until a transaction on the leader takes it over
@@ -69,10 +71,10 @@ class SessionState:
 
     def follow_time_zone(self) -> None:
         """Make the next statement carry the current time zone, which the program can change with ``time.tzset``."""
-        if self._has_time_zone and (zone := local_zone_checksum()) != self._time_zone:
-            self.state.time_zone = self._time_zone = zone
-            self._changed = True
+        if (names := time.tzname) is not self._zone_names and self._has_time_zone:
+            self.state.time_zone, self._changed = local_zone_checksum(), True
             self._update_counters()
+            self._zone_names = names
 
     def state_for_query(self, analysis: Analysis) -> sql_pb2.Connection | None:
         """Return the per-connection state (pragmas and change counters) to send with a query.
@@ -222,8 +224,9 @@ class SessionState:
 
     def restore_snapshot(self, snapshot: bytes) -> None:
         """Restore the state from ``snapshot``, after the statements since then were rolled back."""
+        time_zone = self.state.time_zone  # a rollback does not restore it
         self.state.ParseFromString(snapshot)
-        self.state.time_zone = self._time_zone
+        self.state.time_zone = time_zone
         self._update_counters()
 
     def _update_counters(self) -> None:

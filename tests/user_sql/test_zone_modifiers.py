@@ -108,7 +108,7 @@ def effect_in_sqlite3(zone: str, sql: str, values: Any) -> list[Any]:
 
 
 def assert_refused(connection: apsw.Connection, sql: str, *runs: Any) -> None:
-    with pytest.raises(StatementError, match="'localtime'.*TZ") as caught:
+    with pytest.raises(StatementError, match=r"'localtime'.*TZ") as caught:
         run(connection, sql, *runs)
     assert caught.value.code == apsw.SQLITE_ERROR
 
