@@ -183,7 +183,7 @@ def test_a_title_above_the_header_is_named(title, separator, declared):
     assert all(part in message for part in ("title", "Stock", "line 1"))
 
 
-@pytest.mark.parametrize("content", ["a,b\nx,1\na,b\ny,2\n", "a,b\nx,n/a\ny,2\nz,3\n"])
+@pytest.mark.parametrize("content", ["a,b\nx,1\na,b\ny,2\n", "a,b\nx,n/a\ny,2\nz,3\n", "a,b\n,kg\ny,2\nz,3\n"])
 def test_a_row_that_looks_like_a_header_needs_an_option(content):
     assert "--header" in refusal(content)
     assert len(imported(content, header=True)) == 3

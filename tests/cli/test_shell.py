@@ -392,7 +392,7 @@ PLAIN_CELLS = ["-5", "+49 (170) 12", "@ann", "a=1", "'tis", ""]
 @pytest.mark.parametrize(
     ("content", "option", "remark"),
     [
-        (b'\xef\xbb\xbfid,name,price\r\n5,"a;b",1.5\r\n007,x,\r\n', "", "TEXT"),
+        (b'\xef\xbb\xbfid,name,price\r\n5,"a;b",1.5\r\n007,x,\r\n', "", "'007' in line 3"),
         (b"sep=;\r\nid;name;price\r\n5;a,b;1.5\r\n\r\n;;\r\n6;x;\r\n", "", "separated by semicolons"),
         ("id\tname\tprice\n5\tä\t2\n6\tx\t\n".encode("utf-16"), "", "separated by tabs"),
         ("id,name,price\n5,ä,2\n6,x\n".encode("utf-16-le"), "--encoding=utf-16le", "fewer cells"),
@@ -415,7 +415,7 @@ def test_csv_is_read_as_spreadsheets_save_it(
     query = "SELECT count(*), sum(price), count(price) FROM sheet"
     if option == "--no-header":
         query = query.replace("price", "column3")
-    elif remark != "TEXT":  # 007 is not a number
+    elif "007" not in remark:  # 007 is not a number
         query += " WHERE id IN (5, 6)"
     count, total, prices = sql(service, database, "-m", "csv", "-c", query).stdout.split()[1].split(",")
     assert (count, float(total) in {1.5, 2.0}, prices) == ("2", True, "1")

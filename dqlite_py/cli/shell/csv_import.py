@@ -70,7 +70,7 @@ class CsvFile:
         lines = read_file_lines(self.file, self.encoding)
         first = next(lines, "")
         lines = chain(["" if re.fullmatch(r"sep=.\s*", first) else first], lines)  # without Excel's separator hint
-        quoting = csv.QUOTE_MINIMAL if self.has_quoting else csv.QUOTE_NONE
+        quoting: Final = csv.QUOTE_MINIMAL if self.has_quoting else csv.QUOTE_NONE
         reader, number = csv.reader(lines, delimiter=self.separator, quoting=quoting, strict=True), 1
         try:
             for cells in reader:
@@ -117,6 +117,8 @@ def inspect_csv(sheet: CsvFile, table: str, columns: Mapping[str, str]) -> None:
         for name, column in zip(sheet.column_names, numbers, strict=True):
             sheet.column_types.append(declared.get(name.lower(), column.sql_type(sheet.separator)))
             _require_correct_reading(sheet, name, sheet.column_types[-1], column, marks)
+            if not columns and column.numbers() and (cell := column.text_cell(sheet.separator) or column.find("code")):
+                sheet.notes.append(f"{name!r} is TEXT because of {cell}")
         if not columns:
             _require_distinct_numbers(sheet, table, numbers)
     except InvalidInput as error:
@@ -180,7 +182,7 @@ def _scan_columns(sheet: CsvFile, first: Cell, *, is_new: bool) -> list[ColumnNu
     for number, cells in sheet.rows():
         texts = [cell.strip() for cell in cells]
         if any(cells[width:]):
-            raise InvalidInput(number, f"the row has {len(cells)} cells, but there are {width} columns. {title}")
+            raise InvalidInput(number, f"the row has {len(cells)} cells instead of {width}. {title}")
         if sheet.header is None and width > 1 and texts[:width] == names:
             raise InvalidInput(number, "the header row is repeated: delete it, or pass --header to import it as data")
         if sheet.separator in OFTEN_UNQUOTED and _may_hide_rows(cells, sheet.separator):
@@ -191,9 +193,9 @@ def _scan_columns(sheet: CsvFile, first: Cell, *, is_new: bool) -> list[ColumnNu
         for column, text in zip(columns, texts, strict=False):
             if text:
                 column.add(number, text)
-    # A row of words, one of which is the only word above a column of numbers.
-    are_words = all((cell := one.find("text")) and cell.line_number == second_line for one in columns)
-    heads_numbers = any(one.last_text_line == second_line and len(one.first) > 1 for one in columns)
+    # A row without numbers that has the only word above a column of numbers, such as a row of units.
+    are_words = not any(cell.line_number == second_line for one in columns for cell in one.numbers())
+    heads_numbers = any(one.last_text_line == second_line and one.numbers() for one in columns)
     if is_new and sheet.header is None and are_words and heads_numbers:
         raise InvalidInput(second_line, f"this row looks like a header. {title}. If the row is data, pass --header")
     if short_rows:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-import sqlite3
+import tempfile
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import ExitStack
 from decimal import Decimal
 from typing import Final, NamedTuple
 
+PARTITIONS: Final = 64  # only one such fraction of a file's numbers is in memory at a time
 _GROUP: Final = "[-+]?[1-9][0-9]{0,2}"
 _WHOLE: Final = "[-+]?(?:0|[1-9][0-9]*)"
 _EXPONENT: Final = "[eE][-+]?[0-9]{1,3}"
@@ -91,6 +92,10 @@ class ColumnNumbers:
         """Return the first cell that has one of these forms or traits."""
         return min((self.first[trait] for trait in traits if trait in self.first), default=None)
 
+    def numbers(self) -> list[Cell]:
+        """Return the first number of each form and trait."""
+        return [cell for trait, cell in self.first.items() if trait != "text"]
+
     def text_cell(self, separator: str) -> Cell | None:
         """Return the first cell that is no number. Only a file with semicolons has decimal commas."""
         return self.find("text") if separator == ";" else self.find("text", "comma", "comma_or_thousands")
@@ -127,14 +132,18 @@ class ColumnNumbers:
 def find_equal_numbers(cells: Iterable[tuple[int, int, str]]) -> dict[int, list[Cell]]:
     """Return two different cells with one value, such as 7 and 7.0, for each column that has them.
 
-    ``cells`` yields the column, the line number and the text. A temporary database keeps them out of memory.
+    ``cells`` yields the column, the line number and the text. They are partitioned by value into temporary files.
     """
-    with closing(sqlite3.connect("")) as scratch:
-        scratch.execute("CREATE TABLE cell (at, value, text, line, PRIMARY KEY (at, value, text)) WITHOUT ROWID")
-        rows = ((at, float(_with_point(text)), text, line) for at, line, text in cells)
-        scratch.executemany("INSERT OR IGNORE INTO cell VALUES (?, ?, ?, ?)", rows)
-        pairs = scratch.execute(
-            "SELECT at, min(a.line), a.text, b.line, b.text FROM cell a JOIN cell b USING (at, value) "
-            "WHERE a.text <> b.text GROUP BY at"
-        )
-        return {at: [Cell(*cells[:2]), Cell(*cells[2:])] for at, *cells in pairs}
+    pairs: dict[int, list[Cell]] = {}
+    with ExitStack() as stack:
+        files = [stack.enter_context(tempfile.TemporaryFile("w+")) for _ in range(PARTITIONS)]
+        for at, line, text in cells:
+            files[hash((at, float(_with_point(text)))) % PARTITIONS].write(f"{at} {line} {text}\n")
+        for file in files:
+            file.seek(0)
+            seen: dict[tuple[str, float], Cell] = {}
+            for column, number, text in map(str.split, file):
+                cell = Cell(int(number), text)
+                if (earlier := seen.setdefault((column, float(_with_point(text))), cell)).text != text:
+                    pairs.setdefault(int(column), [earlier, cell])
+    return pairs
