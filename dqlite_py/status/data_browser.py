@@ -59,10 +59,10 @@ class DataBrowser:
         async with self._pending_reports, self._running_report:
             while report.next_request is not None:
                 report.add(await self._dispatcher.run(self._scan, call, report.next_request))
-        result = report.as_json(USAGE_ROWS) | {"largest": report.describe_largest(), "prefix": lossless_text(prefix)}
+        result = report.as_json(USAGE_ROWS)
         for row in result["prefixes"]["rows"]:
             row["name"] = lossless_text(bytes.fromhex(row["name_hex"]))
-        return result
+        return result | {"largest": report.describe_largest(), "prefix": lossless_text(prefix)}
 
     async def list_databases(self, call: CallContext, _params: UrlParams) -> dict[str, Any]:
         """Return the names of the user databases that the caller may read."""

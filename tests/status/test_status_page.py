@@ -17,6 +17,8 @@ import pytest
 
 import dqlite_py
 from dqlite_py.cli.main import main
+from dqlite_py.pb.auth_pb2 import Permission
+from dqlite_py.pb.rpc_pb2 import AuthRoleGrantPermissionRequest
 from harness import REPOSITORY
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import TOKEN, Options
@@ -246,14 +248,19 @@ def test_users_see_only_the_keys_that_they_may_read(server: ServerProcess, capsy
     endpoint = f"--endpoints={server.address.client}"
     assert main(["sql", endpoint, "-c", ".create secret", "-c", ".quota secret 1"]) == 0
     with UserClient(server.address.client) as users:
-        enable_auth_with_users(users)
+        root = enable_auth_with_users(users)
+        for key, end in ((b"many/02", b"many/30"), (b"many/31", b""), (b"many/33", b"\0")):
+            users.call(AuthRoleGrantPermissionRequest(name="as", perm=Permission(key=key, range_end=end)), root)
     assert request_json(server, "login") == (200, {"users": True, "closed": ""})
     assert request_json(server, "data/keys", session["login"])[0] == 401
     assert request_json(server, "login", body={"name": "", "password": TOKEN})[0] == 400
     status, session = request_json(server, "login", body={"name": "alice", "password": "wonder"})
     assert status == 200, session
     _, shown = request_json(server, "data/keys", session["login"])
-    assert [one["id"] for one in shown["keys"]] == ["tapp/large", "tapp/pod"]
+    _, second = request_json(server, "data/keys", session["login"], **{"from": shown["next"]})
+    many = [f"tmany/{number:02}" for number in range(2, 60) if number not in (30, 32)]
+    assert [one["id"] for one in shown["keys"] + second["keys"]] == ["tapp/large", "tapp/pod", *many, "xff00"]
+    assert (shown["total"], second["total"], second["skipped"], second["previous"]) == (59, 59, 50, "tapp/large")
     assert request_json(server, "data/value", session["login"], key="tmany/01")[0] == 404
     assert request_json(server, "data/databases", session["login"])[1]["databases"] == []
     eventually(lambda: request_json(server, "now")[1]["auth_enabled"], "the page shows authentication")

@@ -80,12 +80,12 @@ leave.addEventListener("click", async () => {
 });
 
 // --- pages ----------------------------------------------------------------------------------------
-function table(label, heads, rows) {
+function table(label, heads, rows, kind) {
   const head = element("tr", {}, ...heads.map((one) => element("th", { scope: "col" }, userText(one))));
   return element(
     "div",
     { class: "scroll", tabindex: 0, role: "region", "aria-label": label },
-    element("table", {}, element("thead", {}, head), element("tbody", {}, ...rows)),
+    element("table", { class: kind }, element("thead", {}, head), element("tbody", {}, ...rows)),
   );
 }
 
@@ -139,7 +139,7 @@ function keys(found, where) {
     searchForm(where.prefix ?? ""),
     found.restricted ? note("Keys that you may not read are hidden.") : "",
     position() || element("p", {}, "No keys found."),
-    ...(lines.length ? [table("Keys", ["Key", "Value", "Revision"], lines), found.next === null ? "" : position()] : []),
+    ...(lines.length ? [table("Keys", ["Key", "Value", "Revision"], lines, "keys"), found.next === null ? "" : position()] : []),
   ];
 }
 
