@@ -324,15 +324,10 @@ class StatementRunner:
     ) -> None:
         """Compile the statement under its limits, and run it for each set of parameters."""
         authorizer = self._authorizer
-        authorizer.has_analyzed = self._plan.first_word == "ANALYZE"
-        authorizer.begin(sql, runs[0] if runs else ())
-        if self._registered is not None:
-            authorizer.require_unaffected_by(self._registered)
+        self._begin(sql, runs)
         if self._plan.only_describes:
             self._describe(sql, runs[0] if runs else (), consume, result)
             return
-        if authorizer.state.is_in_other_zone:
-            authorizer.refuse_zone_modifiers(runs)
         cursor.exec_trace = self._make_tracer(result, runs)
         for parameters in runs or [()]:
             authorizer.reset_compiled_write_count()
@@ -364,6 +359,16 @@ class StatementRunner:
                 self._release_savepoint()  # SQLite counts the rows that virtual tables flush here
             else:
                 cursor.exec_trace = None  # the remaining runs use the same statement
+
+    def _begin(self, sql: str, runs: Sequence[Parameters]) -> None:
+        """Enable the authorizer, and refuse a statement that needs the client's functions or its time zone."""
+        authorizer = self._authorizer
+        authorizer.has_analyzed = self._plan.first_word == "ANALYZE"
+        authorizer.begin(sql, runs[0] if runs else ())
+        if self._registered is not None:
+            authorizer.require_unaffected_by(self._registered)
+        if authorizer.state.is_in_other_zone and not self._plan.only_describes:
+            authorizer.refuse_zone_modifiers(runs)
 
     def _publish_statistics(self, result: ExecutionResult) -> None:
         """Change the schema's version, which makes every connection on every member load the statistics."""

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -147,12 +148,22 @@ def test_a_hrana_client_has_the_servers_zone(connection: Any, endpoint: str) -> 
     assert stream.rows(QUERY) == [("2026-06-01 22:00:00",)]
 
 
-def test_the_shell_has_the_zone_of_its_user(connection: Any, endpoint: str) -> None:
-    database = connection.session.settings.database
-    command = [sys.executable, "-m", "dqlite_py", "sql", database, "--endpoints", endpoint, "-c", QUERY]
-    with in_zone(BERLIN):
-        same = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    with in_zone(TOKYO):
-        other = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+def assert_result_only_in_berlin(arguments: list[str], directory: Path) -> None:
+    def run(zone: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "dqlite_py", *arguments]
+        with in_zone(zone):
+            return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=100, check=False)
+
+    same, other = run(BERLIN), run(TOKYO)
     assert "2026-06-01 22:00:00" in same.stdout, same.stderr
     assert (other.returncode, "TZ" in other.stderr) == (1, True)
+
+
+def test_the_shell_has_the_zone_of_its_user(endpoint: str, tmp_path: Path) -> None:
+    assert_result_only_in_berlin(["sql", "shell", "--create", "--endpoints", endpoint, "-c", QUERY], tmp_path)
+
+
+def test_a_redirected_program_has_its_own_zone(endpoint: str, tmp_path: Path) -> None:
+    program = f"import sqlite3; print(*sqlite3.connect('app.db').execute({QUERY!r}).fetchone())"
+    redirection = f"app.db=dqlite://{endpoint}/redirected?create=true"
+    assert_result_only_in_berlin(["run", "--database", redirection, "--", sys.executable, "-c", program], tmp_path)
