@@ -104,7 +104,7 @@ def main(address: str, *files: str) -> None:
         except driver.OperationalError as error:
             print(error)
     imported = {name.removeprefix("dqlite_py.system.") for name in sys.modules if name.startswith("dqlite_py.system.")}
-    assert imported == ({"tls", "tls.trust", "tls.pem", "tls.der", "memory_file"} if files else set())
+    assert imported == {"time_zone", *(("tls", "tls.trust", "tls.pem", "tls.der", "memory_file") if files else ())}
 
 
 if __name__ == "__main__":
