@@ -45,7 +45,7 @@ class HttpRows:
 class HttpSqlConnection:
     """A DB-API-like client on one keep-alive HTTP connection, as rqlite's clients use."""
 
-    def __init__(self, address: str, *, autocommit: bool, consistency: str) -> None:
+    def __init__(self, address: str, *, autocommit: int, consistency: str) -> None:
         del autocommit  # each request is a transaction
         self._http = HTTPConnection(address, timeout=60)
         self._read = f"/db/query?level={LEVELS[consistency]}"

@@ -51,6 +51,7 @@ Result = dict[str, Any]
 
 ROWS = 10_000  # in the table that is read
 TEXT = "v" * 100
+LEGACY = -1  # as the value of autocommit: a write begins a transaction
 BUSY_S = 30.0
 CONCURRENT_THREADS = 16  # concurrent threads, each with its own connection
 PAGE_QUERIES = 20  # queries for one web page: a list, plus one query for each of its rows
@@ -97,9 +98,9 @@ def sqlite3_file(directory: Path) -> Iterator[Connect]:
     """Yield a connect function for an sqlite3 file that, like our log, syncs on each commit."""
     path = directory / "plain.sqlite"
 
-    def connect(*, autocommit: bool, consistency: str) -> sqlite3.Connection:
+    def connect(*, autocommit: int, consistency: str) -> sqlite3.Connection:
         del consistency  # a file has no replicas
-        level = None if autocommit else "DEFERRED"
+        level = None if autocommit is True else "DEFERRED"
         connection = sqlite3.connect(path, timeout=BUSY_S, isolation_level=level, check_same_thread=False)
         connection.execute("PRAGMA journal_mode=WAL")
         connection.execute("PRAGMA synchronous=FULL")
@@ -211,21 +212,21 @@ class SqlLoad:
     step: Callable[[Any], int]
     prepare: Callable[[Any], Any] = lambda connection: connection
     threads: int = 1
-    autocommit: bool = True
+    autocommit: int = True
     consistency: str = "linearizable"
 
 
 LOADS = (
     SqlLoad("inserts, each a transaction", insert),
     SqlLoad(f"the same from {CONCURRENT_THREADS} threads", insert, threads=CONCURRENT_THREADS),
-    SqlLoad("inserts, 100 a transaction", partial(insert_many, rows=100), autocommit=False),
-    SqlLoad("inserts, 1,000 a transaction", partial(insert_many, rows=1000), autocommit=False),
+    SqlLoad("inserts, 100 a transaction", partial(insert_many, rows=100), autocommit=LEGACY),
+    SqlLoad("inserts, 1,000 a transaction", partial(insert_many, rows=1000), autocommit=LEGACY),
     SqlLoad("reads by key, local", read_by_key, consistency="local"),
     SqlLoad("reads by key, linearizable", read_by_key),
     SqlLoad(f"scans of {ROWS:,} rows, local", scan, consistency="local"),
     SqlLoad(f"scans of {ROWS:,} rows, linearizable", scan),
     *(
-        SqlLoad(f"SQLAlchemy: {title}", step, engine_of, autocommit=False, consistency=consistency)
+        SqlLoad(f"SQLAlchemy: {title}", step, engine_of, autocommit=LEGACY, consistency=consistency)
         for title, step, consistency in (
             (f"pages of {PAGE_QUERIES} queries, local", render_page, "local"),
             (f"pages of {PAGE_QUERIES} queries, linearizable", render_page, "linearizable"),
@@ -239,7 +240,7 @@ LOADS = (
 
 def fill(connect: Connect) -> None:
     """Create the tables and insert the rows that the read loads use."""
-    with closing(connect(autocommit=False, consistency="linearizable")) as connection:
+    with closing(connect(autocommit=LEGACY, consistency="linearizable")) as connection:
         with connection:
             for table in ("item", "entry"):
                 connection.execute(f"CREATE TABLE {table} (id INTEGER PRIMARY KEY, value TEXT)")

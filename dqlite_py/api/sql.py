@@ -89,6 +89,10 @@ class _SqlHandlers:
         await self._service.interrupt(request.database, request.idempotency_key, call.caller)
         return pb.InterruptResponse()
 
+    async def keep_alive(self, request: pb.KeepAliveRequest, call: CallContext) -> pb.KeepAliveResponse:
+        await self._service.keep_alive(request.database, request.idempotency_key, call.caller)
+        return pb.KeepAliveResponse()
+
     async def query(self, request: pb.QueryRequest, send: SendResponse, call: CallContext) -> None:
         """Stream a query's result as fast as the client reads it.
 
@@ -308,6 +312,7 @@ def routes(service: SqlService, as_caller: RunAsCaller, max_request_bytes: int =
     return [
         make_route(_SQL + "Execute", handlers.execute, Access.SERVICE_AUTHORIZES),
         make_route(_SQL + "Interrupt", handlers.interrupt, Access.SERVICE_AUTHORIZES),
+        make_route(_SQL + "KeepAlive", handlers.keep_alive, Access.SERVICE_AUTHORIZES),
         make_route(_SQL + "Query", handlers.query, Access.DELEGATED),
         make_route(_SQL + "Read", handlers.read, Access.SERVICE_AUTHORIZES, fast_path=service.query_unary_encoded),
         make_route(_SQL + "Snapshot", handlers.snapshot, Access.DELEGATED),

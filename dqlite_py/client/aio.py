@@ -64,14 +64,13 @@ class AsyncConnection(ConnectionProperties):
 
     @property
     def autocommit(self) -> int:
-        """Whether each statement commits by itself; see ``Connection.autocommit``."""
+        """The mode of transaction control; see ``Connection.autocommit``."""
         return self.emulation.autocommit_value
 
     async def set_autocommit(self, value: int) -> None:
-        """Set ``autocommit``. Setting it to True commits the open transaction."""
-        if value is True and not self.emulation.autocommit and self.in_transaction:
-            await self.commit()
-        self.emulation.set_autocommit_value(value)
+        """Set ``autocommit``. True commits the open transaction, and False begins one."""
+        async with self.turn:
+            await self.emulation.assign_autocommit(value)
 
     def cursor(self) -> AsyncCursor:
         """Return a new cursor."""
@@ -88,7 +87,7 @@ class AsyncConnection(ConnectionProperties):
         return await self.cursor().executemany(sql, parameters)
 
     async def executescript(self, script: str) -> AsyncCursor:
-        """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
+        """Run an SQL script. See ``Connection.executescript``."""
         return await self.cursor().executescript(script)
 
     async def blobopen(self, table: str, column: str, row: int) -> AsyncBlob:
@@ -193,7 +192,7 @@ class AsyncCursor(CursorState):
             lock.batches.pop(batch).set()
 
     async def executescript(self, script: str) -> Self:
-        """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
+        """Run an SQL script. See ``Connection.executescript``."""
         await self._run(lambda emulation: emulation.execute_script(script))
         self._set_result(ResultSet())
         return self

@@ -45,6 +45,16 @@ class Batch:
         self._results: list[ResultSet] = []
         self._failure: BaseException | None = None  # the iterator may have caught it
         self._has_ended = False  # a task that the iterator has started may outlive the batch
+        self._hold = ResultSet(rows=[()])  # a result that stays unfinished until the batch ends
+        self.hold_unfinished_queries()
+
+    def hold_unfinished_queries(self) -> None:
+        """Let all sets depend on the queries that are unfinished now.
+
+        The iterator is read ahead, which finishes a query that would still be running in ``sqlite3``.
+        """
+        if (reads := self.session.unfinished_reads()) is not None:
+            self.session.queries.remember(self._hold, reads)
 
     @property
     def affects_transaction(self) -> bool:
@@ -131,6 +141,7 @@ class Batch:
     async def _end(self) -> None:
         must_roll_back = self.owns_transaction and not self.session.closed
         self._has_ended, self.owns_transaction, self._failure = True, False, None
+        self._hold.close()
         if must_roll_back:
             await self.session.rollback()
 
@@ -139,3 +150,4 @@ class Batch:
         if self.affects_transaction:
             self.session.abort()
         self._has_ended, self.owns_transaction = True, False
+        self._hold.close()

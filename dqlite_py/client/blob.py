@@ -105,8 +105,7 @@ class AsyncBlob:
             raise ValueError("data longer than blob length")
         if data:
             async with self._lock:
-                await self._emulation.flush_batches()
-                await self._session.write_blob(self._write_requests(data), begins=not self._emulation.autocommit)
+                await self._emulation.write_blob(self._write_requests(data))
         self._position += len(data)
 
     def seek(self, offset: int, origin: int = io.SEEK_SET) -> None:

@@ -209,8 +209,8 @@ class Connection(ConnectionProperties):
     Create one with ``dqlite_py.connect`` or ``Node.connect``. The constructor takes the arguments
     of ``dqlite_py.connect``, so a subclass can be written like one of ``sqlite3.Connection``.
 
-    Unless ``autocommit`` is on, a write begins a transaction, which lasts until ``commit`` or
-    ``rollback``. ``TransactionLost`` means that the transaction had no effect: call ``rollback``
+    Transactions follow the rules of ``sqlite3``: by default, a write begins one, which lasts until
+    ``commit`` or ``rollback``. ``TransactionLost`` means that the transaction had no effect: call ``rollback``
     and retry it. ``OutcomeUnknown`` means that a write may or may not have been committed.
 
     Threads may share a connection: their calls run one at a time, in the same transaction. As a
@@ -295,7 +295,7 @@ class Connection(ConnectionProperties):
 
     @property
     def autocommit(self) -> int:
-        """Whether each statement commits by itself.
+        """True if each statement commits by itself, and False if a transaction is always open.
 
         Setting it to True commits the open transaction.
 
@@ -307,29 +307,22 @@ class Connection(ConnectionProperties):
 
     @autocommit.setter
     def autocommit(self, value: int) -> None:
-        if value is True and not self.emulation.autocommit and self.in_transaction:
-            self.commit()
-        self.emulation.set_autocommit_value(value)
+        self.run(self.emulation.assign_autocommit(value))
 
     @property
     def isolation_level(self) -> str | None:
-        """When a transaction begins, and which reads it protects.
+        """How a write begins a transaction, unless ``autocommit`` is True or False.
 
-        - ``"DEFERRED"``: the first write begins the transaction and blocks other writers.
+        - ``"DEFERRED"``, ``"IMMEDIATE"``, ``"EXCLUSIVE"`` or ``""``: as in ``sqlite3``.
         - ``"SERIALIZABLE"``: like DEFERRED, but the transaction fails with ``TransactionLost`` if a
           table that was read before its first write has changed since.
-        - ``"IMMEDIATE"``: a read also begins the transaction, so the data that it has read cannot
-          change.
         - None: each statement commits by itself, unless the program has executed ``BEGIN``.
         """
-        return None if self.emulation.autocommit else self.emulation.isolation_level
+        return self.emulation.level
 
     @isolation_level.setter
     def isolation_level(self, value: str | None) -> None:
-        level = self.session.settings.with_changes(isolation_level=value).isolation_level
-        if level is None and not self.emulation.autocommit and self.in_transaction:
-            self.commit()
-        self.emulation.set_mode(level, autocommit=level is None)
+        self.run(self.emulation.assign_isolation_level(value))
 
     @property
     def closed(self) -> bool:
@@ -361,9 +354,10 @@ class Connection(ConnectionProperties):
         return self.cursor().executemany(sql, parameters)
 
     def executescript(self, script: str) -> Cursor:
-        """Commit the open transaction, then run the statements of ``script`` atomically.
+        """Run the statements of ``script``, atomically if no transaction is open.
 
-        A script that contains BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma
+        As in ``sqlite3``, the open transaction is committed first, unless ``autocommit`` is True or
+        False. A script that contains BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma
         that reads a value or sets an option of the connection splits the script into separately
         committed parts.
         """
@@ -406,7 +400,7 @@ class Connection(ConnectionProperties):
         from dqlite_py.session import dump  # few programs need it, and it loads apsw
 
         with ExitStack() as stack:
-            if self.in_transaction:
+            if self.emulation.has_used_transaction:
                 query = dump.session_query_function(self.session, self.run)
             else:
                 query = stack.enter_context(dump.open_file_query_function(stack.enter_context(self._temporary_copy())))
@@ -438,7 +432,7 @@ class Connection(ConnectionProperties):
         """
         self._require_open()
         is_reading_block = self.session.policy.advances_snapshots and self.session.state is State.READING
-        if name != "main" or (self.in_transaction and not is_reading_block):
+        if name != "main" or (self.emulation.has_used_transaction and not is_reading_block):
             raise exceptions.OperationalError(f"cannot serialize {name!r}: only 'main' can be, outside a transaction")
         with self._temporary_copy() as path:
             with closing(sqlite3.connect(path)) as copy:
@@ -458,7 +452,7 @@ class Connection(ConnectionProperties):
         Raises OutcomeUnknown if the restore may have taken effect. After any other error the
         database is unchanged.
         """
-        if self.in_transaction:
+        if self.emulation.has_used_transaction:
             raise exceptions.ProgrammingError("cannot restore inside a transaction: commit or roll back first")
         with temporary_database_copy(source) as path:
             self.run(refuse_empty_file(source, self.session.queries))
@@ -584,7 +578,7 @@ class Connection(ConnectionProperties):
 
 def backup_to_cluster(source: sqlite3.Connection, target: Connection, options: dict[str, Any]) -> None:
     """Replace the database of ``target``, with the options of ``sqlite3.Connection.backup``."""
-    if target.in_transaction:
+    if target.emulation.has_used_transaction:
         raise exceptions.generic_sqlite_error("destination database is in use")  # SQLite's text
     if not options:
         target.restore(source)
@@ -764,7 +758,7 @@ class Cursor(CursorState):
         return self
 
     def executescript(self, script: str) -> Self:
-        """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
+        """Run an SQL script. See ``Connection.executescript``."""
         self._reset()
         self.connection.run_statement(self._emulation.execute_script(script))
         self._set_result(ResultSet())

@@ -1,17 +1,22 @@
-"""What Python's ``sqlite3`` adds to a SQLite connection: implicit transactions, and callbacks around statements."""
+"""What Python's ``sqlite3`` adds to a SQLite connection: its transaction rules, and callbacks around statements.
+
+The reference is CPython's ``Modules/_sqlite/cursor.c`` and ``connection.c``.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from sqlite3 import SQLITE_BUSY_SNAPSHOT, SQLITE_READONLY
 from typing import Any, Final, TypeVar
 
 from dqlite_py.client.batches import ITERATING, Batch
 from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
+from dqlite_py.session.read_set import ReadSet
 from dqlite_py.session.rows import ResultSet
 from dqlite_py.session.scripts import ScriptRunner
 from dqlite_py.session.session import AutoBegin, Session
-from dqlite_py.session.settings import LEGACY_TRANSACTION_CONTROL
+from dqlite_py.session.settings import LEGACY_TRANSACTION_CONTROL, parse_autocommit
 from dqlite_py.session.statements import (
     ParameterValues,
     encode_statement,
@@ -19,84 +24,197 @@ from dqlite_py.session.statements import (
     require_single_statement,
 )
 from dqlite_py.session.states import State
-from dqlite_py.session.transaction import ReadSet
+from dqlite_py.session.transport import run_blocking
+from dqlite_py.session.unfinished_queries import UnfinishedQueries
 from dqlite_py.sqltext import CONTROL_VERBS, DML_VERBS, Analysis, analyze, tokens
 
 T = TypeVar("T")
 
 _ENDING_VERBS: Final = frozenset(("COMMIT", "ROLLBACK"))
+_LOCKING_LEVELS: Final = ("IMMEDIATE", "EXCLUSIVE")
+_REFUSAL_CODES: Final = (SQLITE_READONLY, SQLITE_BUSY_SNAPSHOT)
+_ANY_WRITE: Final = analyze("UPDATE")
+_FETCH_ROWS: Final = 1000
 
 
 class Sqlite3Emulation:
-    """Runs the statements of one driver connection on its session, under its ``isolation_level``.
+    """Runs the statements of one driver connection on its session, and begins transactions as ``sqlite3`` does.
 
-    These are the driver's documented rules. ``redirection.rules`` replaces them with the exact ones of ``sqlite3``.
+    ``mode`` and ``level`` are the settings ``autocommit`` and ``isolation_level``.
     """
+
+    is_atomic = True  # outside a transaction, a failing ``executemany`` or script commits nothing
 
     def __init__(self, session: Session) -> None:
         self.session = session
         self.text_factory: Any = str  # converts TEXT values; gets UTF-8 unless it is str
         self.trace: Callable[..., None] | None = None  # is called with each statement, and its chunks of parameters
-        self.begin_sql = "BEGIN"  # how the trace shows an implicit BEGIN
-        # For frameworks that end every transaction themselves: unless autocommit is on, releasing
-        # the outermost savepoint does not commit, although it does in sqlite3.
-        self.commits_on_release = True
-        self.ddl_begins_transaction = False  # under IMMEDIATE; it always does under SERIALIZABLE
+        self.serves_framework = False  # a framework ends every transaction itself; see ``_early_begin``
+        self.ddl_begins_transaction = False  # for a framework under IMMEDIATE
         self.is_iterating = False  # execute_many is waiting for its iterator, which may use the connection
-        level = session.settings.isolation_level
-        self.set_mode(level, autocommit=session.settings.autocommit or level is None)
+        session.policy = session.policy._replace(savepoint_takes_write_lock=False)
+        session.queries.unfinished = UnfinishedQueries()
+        self._set_mode(session.settings.autocommit, session.settings.isolation_level)
+        if self.mode is False and session.state is State.IDLE:
+            run_blocking(session.begin(takes_write_lock=False))  # this contacts no server
 
-    def set_mode(self, isolation_level: str | None, *, autocommit: bool) -> None:
-        """Set when transactions begin. ``isolation_level`` applies while ``autocommit`` is off."""
-        self.isolation_level, self.autocommit = isolation_level, autocommit
-        self.session.queries.tracks_reads = not autocommit and isolation_level == "SERIALIZABLE"
+    # --- transaction control ----------------------------------------------------------------------
+    def _set_mode(self, mode: bool | None, level: str | None) -> None:
+        self.mode, self.level = mode, level
+        self._implicit_level = level if mode is None else None
+        self._begin_sql = "BEGIN" if level in {None, "DEFERRED", "SERIALIZABLE"} else f"BEGIN {level}"
+        self.session.queries.tracks_reads = self._implicit_level == "SERIALIZABLE"
+        if not self.session.queries.tracks_reads:
+            self.session.queries.reads = ReadSet()
+
+    @property
+    def has_used_transaction(self) -> bool:
+        """Whether a transaction is open, other than one of ``autocommit=False`` that has not run anything yet."""
+        session = self.session
+        is_unused = self.mode is False and session.state is State.READING and not session.has_read_snapshot
+        return session.in_transaction and not is_unused
 
     @property
     def autocommit_value(self) -> int:
-        """The value that ``Connection.autocommit`` returns.
+        """The value of ``Connection.autocommit``."""
+        if self.mode is not None:
+            return self.mode
+        return int(LEGACY_TRANSACTION_CONTROL) if self.level is None else LEGACY_TRANSACTION_CONTROL
 
-        It is True if autocommit is on and ``isolation_level`` is not None. Otherwise it is -1,
-        sqlite3's ``LEGACY_TRANSACTION_CONTROL``. If autocommit is off, this -1 is a special integer
-        that is falsy.
+    async def assign_autocommit(self, value: object) -> None:
+        """Set ``autocommit``. True commits the open transaction, and False begins one."""
+        mode = parse_autocommit(value)
+        self.session.require_open()
+        await self.flush_batches(controls_transaction=True)
+        if mode is True and self.session.in_transaction:
+            await self._execute(analyze("COMMIT"))
+        self._set_mode(mode, self.level)
+        if mode is False and not self.session.in_transaction:
+            await self._execute(analyze("BEGIN"))
+
+    async def assign_isolation_level(self, value: object) -> None:
+        """Set ``isolation_level``. None also commits the open transaction, unless ``autocommit`` is True."""
+        level = self.session.settings.with_changes(isolation_level=value).isolation_level
+        await self.flush_batches()
+        if level is None and self.mode is not True and self.session.in_transaction:
+            await self.commit()
+        self._set_mode(self.mode, level)
+
+    async def commit(self) -> None:
+        """Commit the open transaction, if there is one; see ``Session.commit``."""
+        await self._end_by_method("COMMIT")
+
+    async def rollback(self) -> None:
+        """Roll back the open transaction, if there is one."""
+        await self._end_by_method("ROLLBACK")
+
+    async def _end_by_method(self, verb: str) -> None:
+        """End the transaction, and begin the next one under ``autocommit=False``."""
+        try:
+            await self._end_transaction(verb)
+        except BaseException as error:
+            if self.mode is False and not isinstance(error, exceptions.Error) and self.session.state is State.IDLE:
+                await self.session.begin(takes_write_lock=False)  # after an interruption
+            raise
+        if self.mode is False:
+            await self._execute(analyze("BEGIN"))
+
+    async def _end_transaction(self, verb: str, sql: str = "") -> None:
+        """Run COMMIT or ROLLBACK, as the statement ``sql`` if there is one. Without a transaction, do nothing."""
+        session = self.session
+        await self.flush_batches(controls_transaction=True)
+        try:
+            if self.trace is not None and session.in_transaction and not session.closed:
+                self.trace(sql or verb)
+        finally:
+            if verb == "ROLLBACK":
+                await session.rollback()
+        if verb == "COMMIT":
+            await session.commit()
+
+    async def _reopen_after_failed_commit(self) -> None:
+        """Keep statements from committing by themselves under ``autocommit=False``."""
+        if self.mode is False and self.session.state is State.COMMIT_FAILED:
+            await self.session.begin(takes_write_lock=False)
+
+    def _begins_transaction(self, analysis: Analysis) -> bool:
+        """Return whether ``sqlite3`` would execute BEGIN before a statement."""
+        is_implicit = analysis.is_plain_write and self._implicit_level not in {None, "SERIALIZABLE"}
+        return is_implicit and not self.session.in_transaction
+
+    def _early_begin(self, analysis: Analysis) -> AutoBegin | None:
+        """Return how a statement begins a transaction for one of two extensions of ``sqlite3``, or None.
+
+        Under SERIALIZABLE, every write must check the earlier reads. A framework's transaction includes its
+        savepoints and all changes of rows, and under IMMEDIATE also its queries.
         """
-        if not self.autocommit:
-            return LEGACY_TRANSACTION_CONTROL
-        return True if self.isolation_level is not None else int(LEGACY_TRANSACTION_CONTROL)
-
-    def set_autocommit_value(self, value: int) -> None:
-        """Apply a value that was assigned to ``Connection.autocommit``."""
-        if value not in {True, False, -1}:
-            raise ValueError("autocommit must be True, False or sqlite3.LEGACY_TRANSACTION_CONTROL")
-        if int(value) == -1:
-            self.set_mode(self.isolation_level, autocommit=self.isolation_level is None)
-        else:
-            self.set_mode(self.isolation_level or "DEFERRED", autocommit=bool(value))
-
-    def _auto_begin(self, analysis: Analysis) -> AutoBegin | None:
-        """Return how a statement begins a transaction if none is open, or None if it does not.
-
-        Unless the statement ``is_plain_write``, the session treats that transaction as an early one.
-        """
-        verb, level = analysis.verb, self.isolation_level
+        verb, level = analysis.verb, self._implicit_level
+        if level is None or not (self.serves_framework or level == "SERIALIZABLE"):
+            return None
         if verb in DML_VERBS:
-            return AutoBegin.IF_IT_COMPILES if level == "DEFERRED" else AutoBegin.ALWAYS
+            return AutoBegin.ALWAYS if level == "SERIALIZABLE" else AutoBegin.IF_IT_COMPILES
         if verb in CONTROL_VERBS:
-            begins = level == "IMMEDIATE" if verb == "BEGIN" else verb == "SAVEPOINT" and not self.commits_on_release
+            begins = level == "IMMEDIATE" if verb == "BEGIN" else verb == "SAVEPOINT" and self.serves_framework
         elif (pragma := analysis.pragma) and (pragma.is_deferral or self.session.session_state.stores(pragma)):
             begins = pragma.announces_writes and level == "SERIALIZABLE"
-        elif level == "IMMEDIATE":
-            begins = analysis.is_query or self.ddl_begins_transaction
+        elif analysis.is_query:
+            begins = level == "IMMEDIATE"
         else:
-            begins = level == "SERIALIZABLE" and not analysis.is_query
+            begins = level == "SERIALIZABLE" or self.ddl_begins_transaction
         return AutoBegin.ALWAYS if begins else None
 
+    # --- single statements ------------------------------------------------------------------------
     async def execute(self, sql: str, values: ParameterValues = (), consistency: str | None = None) -> ResultSet:
         """Run one statement with one set of parameters, and return its result."""
         analysis = analyze(sql)
-        if ITERATING.get():
-            await self.flush_batches(controls_transaction=analysis.verb in CONTROL_VERBS)
-        begin = None if self.autocommit else self._auto_begin(analysis)
-        return await self._execute(analysis, values, consistency, begin)
+        if not ITERATING.get():
+            return await self._execute_statement(analysis, values, consistency)
+        await self.flush_batches(controls_transaction=analysis.verb in CONTROL_VERBS)
+        rows = await self._execute_statement(analysis, values, consistency)
+        for batch in ITERATING.get():
+            batch.hold_unfinished_queries()
+        return rows
+
+    async def _execute_statement(
+        self, analysis: Analysis, values: ParameterValues, consistency: str | None
+    ) -> ResultSet:
+        if self._implicit_level is None:
+            if self.mode is False and analysis.verb not in _ENDING_VERBS:
+                await self._reopen_after_failed_commit()
+            return await self._execute(analysis, values, consistency)
+        if not self._begins_transaction(analysis):
+            return await self._execute(analysis, values, consistency, self._early_begin(analysis))
+        self.session.require_usable()
+        require_single_statement(analysis)
+        self.session.functions.require_short(analysis.sql)
+        try:
+            statement = encode_statement(analysis, values)
+        except Exception:
+            await self._run_and_begin(analysis, [])
+            raise
+        return await self._run_and_begin(analysis, [statement])
+
+    async def _run_and_begin(self, analysis: Analysis, chunks: Sequence[sql_pb2.Statement]) -> ResultSet:
+        """Begin a transaction if the statement compiles, and run its chunks. As in sqlite3, an error leaves it open."""
+        if not chunks or self.session.functions.authorizer is not None:
+            await self._require_compiles(analysis)
+            await self._execute(analyze(self._begin_sql))
+            return await self._run_sets(analysis, None, chunks)
+        try:
+            return await self._run(analysis, chunks, None, AutoBegin.IF_IT_COMPILES)
+        except exceptions.OperationalError as error:
+            was_refused = exceptions.is_locked(error) or error.sqlite_errorcode in _REFUSAL_CODES
+            if was_refused and not self.session.in_transaction:
+                await self._require_compiles(analysis)
+                if self.level not in _LOCKING_LEVELS:
+                    await self.session.begin(takes_write_lock=False)
+            raise
+
+    async def write_blob(self, chunks: Iterable[sql_pb2.TransactRequest.WriteBlob]) -> None:
+        """Write into a blob. Like a statement that is no plain write, this begins a transaction only early."""
+        await self.flush_batches()
+        await self._reopen_after_failed_commit()
+        await self.session.write_blob(chunks, begins=self._early_begin(_ANY_WRITE) is not None)
 
     async def _execute(
         self,
@@ -121,7 +239,7 @@ class Sqlite3Emulation:
         if not session.functions.authorize_emulated(analysis):
             return ResultSet()
         if analysis.verb in _ENDING_VERBS:
-            await self._end_transaction(analysis)
+            await self._end_transaction(require_control(analysis).verb, sql)
             return ResultSet()
         if self.trace is None:
             return await self._calling_functions(session.execute(sql, values, consistency, begin))
@@ -138,10 +256,7 @@ class Sqlite3Emulation:
             functions.set_like(is_case_sensitive=is_case_sensitive)
         return ResultSet()
 
-    async def _end_transaction(self, analysis: Analysis) -> None:
-        """Run a COMMIT or ROLLBACK statement. Unlike in SQLite, it succeeds outside a transaction."""
-        await (self.commit() if require_control(analysis).verb == "COMMIT" else self.rollback())
-
+    # --- executemany and executescript ------------------------------------------------------------
     async def execute_many(self, sql: str, runs: Iterable[ParameterValues]) -> ResultSet:
         """Run one statement for each parameter set in ``runs``, in few requests."""
         batch = await self.start_batch(sql)
@@ -164,6 +279,7 @@ class Sqlite3Emulation:
     async def start_batch(self, sql: str) -> Batch:
         """Check the statement of an ``executemany``, and return the batch that collects its parameter sets."""
         await self.flush_batches()
+        await self._reopen_after_failed_commit()
         session, analysis = self.session, analyze(sql)
         session.require_usable()
         require_single_statement(analysis)
@@ -173,16 +289,20 @@ class Sqlite3Emulation:
         return self._new_batch(analysis)
 
     def _new_batch(self, analysis: Analysis) -> Batch:
-        self.session.session_state.require_writable()
-        begin = None if self.autocommit else self._auto_begin(analysis)
+        begins_first, early = self._begins_transaction(analysis), self._early_begin(analysis)
+        begins = begins_first or early is not None
 
         async def run(chunks: Sequence[sql_pb2.Statement]) -> ResultSet:
+            nonlocal begins_first
+            if begins_first:  # sqlite3 begins no second transaction after the iterator has ended the first
+                begins_first = False
+                return await self._run_and_begin(analysis, chunks)
             if not chunks and analysis.verb in DML_VERBS:
                 await self._require_compiles(analysis)
-            return await self._run_sets(analysis, begin, chunks)
+            return await self._run_sets(analysis, early, chunks)
 
-        is_atomic = begin is None and not self.session.in_transaction
-        return Batch(self.session, analysis, run, begins=begin is not None, is_atomic=is_atomic)
+        is_atomic = self.is_atomic and not (begins or self.session.in_transaction)
+        return Batch(self.session, analysis, run, begins=begins, is_atomic=is_atomic)
 
     async def _run_sets(
         self, analysis: Analysis, begin: AutoBegin | None, chunks: Sequence[sql_pb2.Statement]
@@ -224,13 +344,14 @@ class Sqlite3Emulation:
         if self.trace is not None:
             self.session.require_usable()
             if begin is not None and analysis.verb not in CONTROL_VERBS and not self.session.in_transaction:
-                self.trace(self.begin_sql)
+                self.trace(self._begin_sql)
             self.trace(analysis.sql, *chunks)
         return await self._calling_functions(self.session.run(analysis, chunks, consistency, begin))
 
     async def execute_script(self, script: str) -> None:
-        """Commit the open transaction, then run the statements of a script; see ``ScriptRunner.run``."""
+        """Run the statements of a script. In the legacy mode, commit the open transaction first."""
         session = self.session
+        await self._reopen_after_failed_commit()
         session.require_usable()
         if "\0" in script:
             raise exceptions.NullInScript("the script contains a null character")
@@ -239,13 +360,21 @@ class Sqlite3Emulation:
         await self._calling_functions(self._run_script(script))
 
     async def _run_script(self, script: str) -> None:
-        await self.commit()
-        before = self.autocommit
+        if self.mode is None:
+            await self.commit()
+        runner, level = ScriptRunner(self.session, self._execute_in_script, self.trace), self.level
+        run = runner.run if self.is_atomic and not self.session.in_transaction else runner.run_each
         try:
-            self.set_mode(self.isolation_level, autocommit=True)
-            await self.session.guarded(ScriptRunner(self.session, self.execute, self.trace).run(script))
+            self._set_mode(self.mode, None)
+            await self.session.guarded(run(script))
         finally:
-            self.set_mode(self.isolation_level, autocommit=before)
+            self._set_mode(self.mode, level)
+
+    async def _execute_in_script(self, sql: str) -> ResultSet:
+        rows = await self._execute_statement(analyze(sql), (), None)
+        while await rows.fetch(_FETCH_ROWS):  # a later row may fail
+            pass
+        return rows
 
     async def _calling_functions(self, operation: Awaitable[T]) -> T:
         """Await an operation. If a Python function fails, raise sqlite3's error, with the exception as its cause."""
@@ -256,19 +385,3 @@ class Sqlite3Emulation:
             raise
         finally:
             self.session.functions.end_statement()
-
-    async def commit(self) -> None:
-        """Commit the open transaction, if there is one; see ``Session.commit``."""
-        await self.flush_batches(controls_transaction=True)
-        if self.trace is not None and self.session.in_transaction and not self.session.closed:
-            self.trace("COMMIT")
-        await self.session.commit()
-
-    async def rollback(self) -> None:
-        """Roll back the open transaction, if there is one."""
-        await self.flush_batches(controls_transaction=True)
-        try:
-            if self.trace is not None and self.session.in_transaction and not self.session.closed:
-                self.trace("ROLLBACK")
-        finally:
-            await self.session.rollback()

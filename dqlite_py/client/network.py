@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from dqlite_py.session.failover import FailoverClient
-from dqlite_py.session.session import Session
+from dqlite_py.session.session import Policy, Session
 from dqlite_py.session.settings import Settings
 from dqlite_py.session.transport import Transport
 
@@ -19,12 +19,17 @@ def open_session(settings: Settings, dial: Callable[[str], Transport] | None = N
     """
     if dial is not None:
         return Session(settings, FailoverClient(settings, dial))
+    servers = _blocking_client(settings)
+    return Session(settings, servers, Policy(heartbeat_client=servers.clone))
+
+
+def _blocking_client(settings: Settings) -> FailoverClient:
     from dqlite_py.client.grpc_transport import GrpcTransport, driver_timeouts
     from dqlite_py.client.sockets import blocking_dialer, tls_context
 
     line, timeouts = blocking_dialer(tls_context(settings)), driver_timeouts(settings.addresses)
     dial = partial(GrpcTransport, dial=line, secure=settings.secure, timeouts=timeouts)
-    return Session(settings, FailoverClient(settings, dial, is_connecting=True))
+    return FailoverClient(settings, dial, is_connecting=True)
 
 
 def open_async_session(settings: Settings) -> Session:
@@ -37,4 +42,5 @@ def open_async_session(settings: Settings) -> Session:
 
     line, timeouts = async_dialer(settings), driver_timeouts(settings.addresses)
     dial = partial(AsyncGrpcTransport, dial=line, secure=settings.secure, timeouts=timeouts)
-    return Session(settings, FailoverClient(settings, dial, is_connecting=True))
+    policy = Policy(heartbeat_client=partial(_blocking_client, settings))
+    return Session(settings, FailoverClient(settings, dial, is_connecting=True), policy)

@@ -289,9 +289,10 @@ class LimitConfig:
     )
     sql_idle_timeout_s: float = setting(
         "sql-idle-timeout",
-        parsing.duration_parser(MIN_TIMEOUT_S),
-        "10s",
-        "Maximum pause between two statements of an SQL transaction while other writers wait for it.",
+        parsing.duration_parser(MIN_TIMEOUT_S, zero_s=math.inf),
+        "0",
+        "Maximum pause between two statements of an SQL transaction while other writers wait for it. "
+        "With 0, a driver has no limit while it sends heartbeats, and other clients have 10s.",
         placeholder="DURATION",
     )
 

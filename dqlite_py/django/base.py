@@ -19,6 +19,7 @@ from dqlite_py.django.client import DatabaseClient, connection_url
 from dqlite_py.django.creation import DatabaseCreation
 from dqlite_py.django.features import DatabaseFeatures
 from dqlite_py.django.operations import DatabaseOperations
+from dqlite_py.session.settings import LEGACY_TRANSACTION_CONTROL
 
 # The driver's isolation level for each of Django's transaction modes, while the program has turned autocommit off.
 ISOLATION_LEVEL_BY_MODE: Final = {"DEFERRED": "SERIALIZABLE", "EXCLUSIVE": "IMMEDIATE", "IMMEDIATE": "IMMEDIATE"}
@@ -75,13 +76,14 @@ class DatabaseWrapper(base.DatabaseWrapper):
             "detect_types": PARSE_DECLTYPES | PARSE_COLNAMES,
             "foreign_keys": True,
             **options,
+            "autocommit": LEGACY_TRANSACTION_CONTROL,
             "isolation_level": None,
         }
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Connection:
         """Open a connection in autocommit mode, and run the ``init_command`` statements on it."""
         connection: dqlite_py.client.Connection = dqlite_py.client.connect(**conn_params)
-        connection.emulation.commits_on_release = False  # a savepoint belongs to its atomic block
+        connection.emulation.serves_framework = True  # a savepoint belongs to its atomic block
         connection.emulation.ddl_begins_transaction = True  # without autocommit, in every transaction mode
         connection.session.policy = connection.session.policy._replace(
             inner_savepoint_requests_write_lock=True, inner_begin_takes_write_lock=True, advances_snapshots=True

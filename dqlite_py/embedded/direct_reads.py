@@ -13,6 +13,7 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import from_statement_error, interrupted_error
 from dqlite_py.session.function_calls import CallEvaluator
 from dqlite_py.session.functions import ConnectionFunctions
+from dqlite_py.session.read_set import ReadSet
 from dqlite_py.session.rows import ResultSet
 from dqlite_py.session.session import Session
 from dqlite_py.session.settings import Consistency
@@ -20,6 +21,7 @@ from dqlite_py.session.statements import ParameterValues
 from dqlite_py.session.values import has_adapter
 from dqlite_py.sql.callbacks import decode_registrations
 from dqlite_py.sql.values import decode_callback_names, decode_serialized_state, encode_error
+from dqlite_py.sql.versions import version_at
 from dqlite_py.sqlite.statement_errors import StatementError
 from dqlite_py.sqltext import Analysis
 from dqlite_py.user_sql.app_functions import AppFunctions
@@ -53,10 +55,11 @@ def read_directly(
     def query(connection: object) -> DirectQueryResult | Exception | None:
         return run(connection, analysis.sql, cast(Any, values), state)
 
+    reads = ReadSet(version_at(member.databases.last_write_index(session.settings.database)))  # before the query
     if (result := member.databases.read_on_caller_thread(session.settings.database, query)) is not None:
         if isinstance(result, Exception):
             raise from_statement_error(encode_error(result)) if isinstance(result, StatementError) else result
-        return ResultSet.from_local_rows(result.columns, result.rows)
+        return session.queries.remember(ResultSet.from_local_rows(result.columns, result.rows), reads)
     if session.servers.interruptions != interruptions:
         raise interrupted_error()
     return None

@@ -174,7 +174,10 @@ class Node:
     def _open_session(self, settings: Settings) -> Session:
         member = self._running()
         servers = FailoverClient(settings, lambda _address: InProcessTransport(member))
-        return Session(settings, servers, Policy(caches_queries=False, read_directly=partial(read_directly, member)))
+        read = partial(read_directly, member)
+        return Session(
+            settings, servers, Policy(caches_queries=False, heartbeat_client=servers.clone, read_directly=read)
+        )
 
     def aconnect(self, database: str, **settings: Any) -> Connecting:
         """Open an in-process asyncio connection. Await the result, or use it in ``async with``.
@@ -185,7 +188,8 @@ class Node:
         given = self._settings(database, settings)
         member = self._running()
         servers = partial(FailoverClient, given, lambda _address: AsyncInProcessTransport(member))
-        return Connecting(lambda: Session(given, servers(), Policy(caches_queries=False)))
+        blocking = partial(FailoverClient, given, lambda _address: InProcessTransport(member))
+        return Connecting(lambda: Session(given, servers(), Policy(caches_queries=False, heartbeat_client=blocking)))
 
     def set_quota(self, database: str, quota_bytes: int) -> None:
         """Limit the size of a database to ``quota_bytes``; 0 removes the limit.

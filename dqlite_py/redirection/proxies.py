@@ -41,6 +41,11 @@ def _remote(instance: object) -> Any:
     return getattr(instance, "_dqlite", None)
 
 
+def _require_level(level: object) -> None:
+    """Raise the errors of ``sqlite3`` for an ``isolation_level``, which include the driver's SERIALIZABLE."""
+    _sqlite3.connect(":memory:", isolation_level=cast(Any, level)).close()
+
+
 def _forward(proxy: type, methods: str, attributes: str) -> None:
     """Define members that use the driver's object if there is one, and else the base class."""
     local = proxy.__mro__[1]
@@ -93,25 +98,24 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
             _LocalConnection.__init__(self, database, *arguments, **keywords)
             return
         from dqlite_py.client.connection import Connection as DriverConnection
-        from dqlite_py.client.connection import named_arguments
-        from dqlite_py.redirection import rules
+        from dqlite_py.client.connection import named_arguments, url_settings
+        from dqlite_py.redirection.file_emulation import FileEmulation
 
-        settings = named_arguments(arguments, keywords)
-        level = rules.parse_isolation_level(settings.pop("isolation_level", ""))
-        mode = rules.parse_autocommit(settings.get("autocommit", rules.LEGACY))
+        settings = {"isolation_level": "", **named_arguments(arguments, keywords)}
+        _require_level(settings["isolation_level"])
         if redirected.is_read_only:
             settings["mode"] = "ro"
             files.require_no_data(redirected.path)
         else:
             files.create_placeholder(redirected.path)
         _LocalConnection.row_factory.__set__(self, None)  # reading it while it is unset crashes Python 3.13
-        self._dqlite = remote = DriverConnection(redirected.url, **settings)
-        if mode == rules.LEGACY and remote.session.settings.autocommit:  # a setting in the URL
-            level = None
-        remote.emulation = rules.Sqlite3Rules(remote.session, redirected.path, level)
         self._dqlite_has_autocommit = "autocommit" in settings
-        if self._dqlite_has_autocommit:
-            self.autocommit = mode
+        if not self._dqlite_has_autocommit and url_settings(redirected.url, {}).autocommit:
+            settings["isolation_level"] = None  # the URL must not disable the program's commit()
+        self._dqlite = remote = DriverConnection(redirected.url, **{"autocommit": -1, **settings})
+        remote.emulation = FileEmulation(remote.session, redirected.path)
+        if self._dqlite_has_autocommit and not hasattr(_LocalConnection, "autocommit"):
+            self.autocommit = remote.autocommit
         self._dqlite_scratch = _sqlite3.connect(":memory:", check_same_thread=False)  # see Cursor
 
     @property
@@ -119,44 +123,21 @@ class Connection(_LocalConnection, metaclass=_ProxyType):  # type: ignore[misc]
         """The value that the program has set, or None in autocommit mode."""
         if _remote(self) is None:
             return _LocalConnection.isolation_level.__get__(self)
-        return self._dqlite.emulation.level
+        return self._dqlite.isolation_level
 
     @isolation_level.setter
     def isolation_level(self, level: Any) -> None:
         if _remote(self) is None:
             _LocalConnection.isolation_level.__set__(self, level)
         else:
-            from dqlite_py.redirection.rules import parse_isolation_level
+            _require_level(level)
+            self._dqlite.isolation_level = level
 
-            self._dqlite.run(self._dqlite.emulation.assign_isolation_level(parse_isolation_level(level)))
-
-    def _dqlite_set_autocommit(self, value: Any) -> None:
-        from dqlite_py.redirection.rules import parse_autocommit
-
-        self._dqlite.run(self._dqlite.emulation.assign_autocommit(parse_autocommit(value)))
-
-    if hasattr(_LocalConnection, "autocommit"):
-
-        @property
-        def autocommit(self) -> Any:
-            """True, False or ``sqlite3.LEGACY_TRANSACTION_CONTROL``."""
-            if _remote(self) is None:
-                return _LocalConnection.autocommit.__get__(self)
-            self._dqlite.session.require_open()
-            return self._dqlite.emulation.mode
-
-        @autocommit.setter
-        def autocommit(self, value: Any) -> None:
-            if _remote(self) is None:
-                _LocalConnection.autocommit.__set__(self, value)
-            else:
-                self._dqlite_set_autocommit(value)
-
-    else:  # Python 3.11, where programs test whether the attribute exists
+    if not hasattr(_LocalConnection, "autocommit"):  # Python 3.11, where programs test whether the attribute exists
 
         def __setattr__(self, name: str, value: Any) -> None:
             if name == "autocommit" and self._dqlite_has_autocommit:
-                Connection._dqlite_set_autocommit(self, value)
+                self._dqlite.autocommit = value
             elif name == "autocommit" and type(self) is Connection:
                 raise AttributeError("'sqlite3.Connection' object has no attribute 'autocommit'")
             super().__setattr__(name, value)
@@ -291,7 +272,7 @@ _forward(
     "__enter__ __exit__ blobopen commit create_aggregate create_collation create_function create_window_function "
     "deserialize enable_load_extension getconfig getlimit interrupt iterdump load_extension rollback serialize "
     "set_authorizer set_progress_handler setconfig setlimit",
-    "in_transaction text_factory total_changes",
+    "autocommit in_transaction text_factory total_changes",
 )
 _forward(Cursor, "close execute executemany executescript", "lastrowid")
 # The base class provides the exception classes only once it is initialized.

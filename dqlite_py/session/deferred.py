@@ -19,17 +19,12 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.session import exceptions
 from dqlite_py.session.failover import FailoverClient, Idempotency
 from dqlite_py.session.function_calls import CallEvaluator
+from dqlite_py.session.read_set import ReadSet
 from dqlite_py.session.rows import ResultSet
 from dqlite_py.session.server_errors import describe_failure, oversized_request_error, too_large_error
 from dqlite_py.session.settings import Consistency
 from dqlite_py.session.spool import ResponseSpool
-from dqlite_py.session.transaction import (
-    ClientTransaction,
-    ReadSet,
-    ReplayHistory,
-    Request,
-    are_equivalent,
-)
+from dqlite_py.session.transaction import ClientTransaction, ReplayHistory, Request, are_equivalent
 from dqlite_py.session.transport import INTERRUPT_RPC, SNAPSHOT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.session.values import decode_rows
 from dqlite_py.sqltext import quote_identifier
@@ -152,7 +147,7 @@ class _QueryReply:
 class DeferredTransaction:
     """The client's side of a transaction that has not written yet.
 
-    - ``reads``: the tables that it has read.
+    - ``reads``: the tables that it has read. The object never changes, because its results refer to it.
     - ``is_lost``: it has ended unexpectedly, and awaits its rollback.
     - ``is_replayable``: all of its reads and their results are recorded.
     - ``serves_reads``: if false, it takes no snapshot, and its first read must take the write lock.
@@ -285,7 +280,8 @@ class DeferredTransaction:
                     if is_waiting:  # the repeated reads have ended the query
                         reply = await self._exchange(stream, request, _LOCAL)
                     self.close()
-                    self.reads, self.advances = reads, True
+                    self.reads.replace(reads)
+                    self.advances = True
                     return self._continue_on(stream, reply)
             finally:
                 if stream is not self._stream:
@@ -304,7 +300,7 @@ class DeferredTransaction:
                 return self._continue_on(stream, reply)
             is_unchanged = not continues_query and self.reads.all_reads_saw_version(first.version)
             if (reads := self.reads if is_unchanged else await self._repeat_reads(stream, level)) is not None:
-                self.reads = reads
+                self.reads.replace(reads)
                 return self._continue_on(stream, await self._exchange(stream, request, level))
         finally:
             if stream is not self._stream:
@@ -422,7 +418,7 @@ class DeferredTransaction:
         ``savepoints`` are opened there. Raises TransactionLost with SQLITE_BUSY_SNAPSHOT if a read would
         now return another result, and without that code if ``transaction`` is lost meanwhile.
         """
-        if transaction.are_reads_current or self.reads.all_reads_saw_version(transaction.version):
+        if transaction.is_current(self.reads):
             for request, response in self._history.steps:
                 transaction.record(request, response)
         elif not (self.is_replayable and await self._reads_agree_in(transaction)):
@@ -430,7 +426,7 @@ class DeferredTransaction:
             await transaction.rollback()
             self.require_current()
         if not self.is_replayable:  # a replay cannot repeat the reads, so the leader must check their tables
-            transaction.required_reads = self.reads
+            transaction.required_reads.update(self.reads)
         for name in savepoints:
             await transaction.send(Request(execute=sql_pb2.Statement(sql=f"SAVEPOINT {quote_identifier(name)}")))
             await transaction.result()

@@ -126,8 +126,11 @@ class TransactionLost(OperationalError):
     """
 
 
-class OutcomeUnknown(OperationalError):
-    """A write may or may not have taken effect, and may still do so. Read the data to find out."""
+class OutcomeUnknown(DatabaseError):
+    """A write may or may not have taken effect, and may still do so. Read the data to find out.
+
+    This is no OperationalError, because programs retry after that one, and would then write twice.
+    """
 
 
 # Exception classes by primary result code, as in Python's sqlite3. See sqlite.org/rescode.html.
@@ -138,6 +141,7 @@ _CLASS_BY_RESULT_CODE: Final[dict[int, type[DatabaseError]]] = {
     **dict.fromkeys((19, 20), IntegrityError),
     **dict.fromkeys((21, 25), ProgrammingError),
 }
+_LOSS_CODES: Final = frozenset((sqlite3.SQLITE_BUSY_SNAPSHOT, sqlite3.SQLITE_ABORT_ROLLBACK))
 
 
 def require_encodable(text: str) -> None:
@@ -151,8 +155,7 @@ def require_encodable(text: str) -> None:
 def from_statement_error(error: sql_pb2.StatementError) -> DatabaseError:
     """Return the PEP 249 exception for an SQLite error that a server has reported."""
     kind = _CLASS_BY_RESULT_CODE.get(error.code & 0xFF, DatabaseError)
-    # A server rolls back a transaction that blocks other writers too long, or loses its leader.
-    if error.code in {sqlite3.SQLITE_BUSY_SNAPSHOT, sqlite3.SQLITE_ABORT_ROLLBACK}:
+    if error.code in _LOSS_CODES or error.reason == Reason.IDLE_TIMEOUT:
         kind = TransactionLost
     converted = kind(error.message, error.code, error.name, error.offset).with_reason(error.reason)
     converted.position = error.statement

@@ -12,12 +12,14 @@ from dqlite_py.session.failover import FailoverClient, Idempotency
 from dqlite_py.session.functions import ConnectionFunctions
 from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
 from dqlite_py.session.query_cache import CachedQuery
+from dqlite_py.session.read_set import ReadSet
 from dqlite_py.session.rows import ResultSet
 from dqlite_py.session.session_state import SessionState
 from dqlite_py.session.settings import Consistency
 from dqlite_py.session.statements import ParameterValues
-from dqlite_py.session.transaction import MAX_REPLAYS, ReadSet
+from dqlite_py.session.transaction import MAX_REPLAYS
 from dqlite_py.session.transport import QUERY_RPC, READ_RPC, CallStream
+from dqlite_py.session.unfinished_queries import UnfinishedQueries
 from dqlite_py.session.values import decode_rows
 from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, Analysis
 
@@ -40,6 +42,7 @@ class QueryRunner:
     - ``cache``: the queries with short results, by text. An entry is dropped when its request fails.
     - ``reads``: the tables that were read while ``tracks_reads`` was set. The next transaction
       depends on them.
+    - ``unfinished``: the results on which writes depend, or None if the protocol has no cursors.
     """
 
     def __init__(
@@ -55,6 +58,7 @@ class QueryRunner:
         self.cache: dict[str, CachedQuery] = {}
         self.reads = ReadSet()
         self.tracks_reads = False
+        self.unfinished: UnfinishedQueries | None = None
         self._servers, self._database = servers, database
         self._state, self._functions, self._keys = state, functions, keys
         self._caches = caches
@@ -71,7 +75,7 @@ class QueryRunner:
                 reply = sql_pb2.QueryResponse.FromString(data)
                 if not reply.unfinished and (callbacks is None or reply.needs_no_callbacks):
                     self._record(reply, level)
-                    return cached.decode_rows(data, reply)
+                    return self._remember(cached.decode_rows(data, reply), reply)
         except BaseException:
             self.cache.pop(cached.analysis.sql, None)  # an interruption may have left it half updated
             raise
@@ -96,7 +100,7 @@ class QueryRunner:
                 self._record(response, level)
                 if stream is None and self._caches:
                     self._add_to_cache(analysis, request)
-                return ResultSet(response.columns, decode_rows(response), stream=stream)
+                return self._remember(ResultSet(response.columns, decode_rows(response), stream=stream), response)
             if stream is not None:
                 stream.cancel()
             self._remember_route(key, _Route.SNAPSHOT)
@@ -136,7 +140,8 @@ class QueryRunner:
         for _ in range(MAX_REPLAYS):
             snapshot = DeferredTransaction(self._servers, self._database)
             try:
-                return await snapshot.read(statement, self._state.state, level, self._functions.new_evaluator())
+                rows = await snapshot.read(statement, self._state.state, level, self._functions.new_evaluator())
+                return self.remember(rows, snapshot.reads)
             except SnapshotUnsupported:
                 return None
             except exceptions.TransactionLost:
@@ -155,6 +160,18 @@ class QueryRunner:
             raise exceptions.from_statement_error(response.error)
         if level.level == sql_pb2.LINEARIZABLE:
             self._keys.observe_database_version(response.version)
+
+    def remember(self, rows: ResultSet, reads: ReadSet) -> ResultSet:
+        """Record that writes depend on ``reads`` until ``rows`` is finished, and return ``rows``."""
+        if self.unfinished is not None:
+            self.unfinished[rows] = reads
+        return rows
+
+    def _remember(self, rows: ResultSet, first: sql_pb2.QueryResponse) -> ResultSet:
+        if self.unfinished is not None:
+            reads = self.unfinished[rows] = ReadSet()
+            reads.add(first)
+        return rows
 
     def _add_to_cache(self, analysis: Analysis, request: sql_pb2.QueryRequest) -> None:
         if len(analysis.sql) <= MAX_CACHED_SQL_CHARS and not analysis.mentions_pragma:

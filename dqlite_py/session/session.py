@@ -18,15 +18,18 @@ from dqlite_py.session import admin, exceptions
 from dqlite_py.session.deferred import DeferredTransaction, SnapshotUnsupported
 from dqlite_py.session.failover import FailoverClient
 from dqlite_py.session.functions import ConnectionFunctions
+from dqlite_py.session.heartbeats import HEARTBEATS, BlockingClientFactory
 from dqlite_py.session.idempotency_keys import IdempotencyKeyGenerator
 from dqlite_py.session.queries import QueryRunner
+from dqlite_py.session.read_set import ReadSet
 from dqlite_py.session.rows import ResultSet, to_result_set
 from dqlite_py.session.session_state import SessionState, warn_of_ignored_pragma
 from dqlite_py.session.settings import Consistency, Settings
 from dqlite_py.session.statements import ParameterValues, encode_statement, require_control
 from dqlite_py.session.states import TRANSITIONS, Event, State
 from dqlite_py.session.temporary_tables import TemporaryTables
-from dqlite_py.session.transaction import MAX_REPLAYS, ClientTransaction, ReadSet, Request
+from dqlite_py.session.transaction import MAX_REPLAYS, ClientTransaction, Request
+from dqlite_py.session.unfinished_queries import outdated_query_error
 from dqlite_py.session.writes import Writer
 from dqlite_py.sqltext import CONTROL_VERBS, Analysis, Pragma, TransactionControl, analyze
 
@@ -65,6 +68,8 @@ class Policy(NamedTuple):
     # transport must then raise exceptions of its own instead of CallFailed, so that no write is retried.
     uses_idempotency_keys: bool = True
     max_buffered_bytes: int | None = None  # of a result; the rest is streamed, or decoded as it is fetched
+    # Creates the client for the heartbeats of a transaction. Without them, the leader limits its pauses.
+    heartbeat_client: BlockingClientFactory | None = None
     # Runs a query outside a transaction without a server, or returns None.
     read_directly: Callable[[Session, Analysis, ParameterValues, Consistency], ResultSet | None] | None = None
 
@@ -106,6 +111,7 @@ class Session:
         self._writer = Writer(servers, settings.database, state, self.temporary_tables, self.queries, keys)
         self._writer.uses_keys = policy.uses_idempotency_keys
         self.committed_version = 0  # of the database, after the latest commit on the leader
+        self._lock_version = 0  # of the database, when the latest transaction began on the leader
         # Only ``_move`` assigns these two.
         self.state = _IDLE
         self._transaction: Transaction | None = None
@@ -122,6 +128,12 @@ class Session:
             self.session_state.defers_keys = False
         # One assignment, so that a signal handler cannot interrupt it halfway.
         self.state, self._transaction = TRANSITIONS[self.state][event], transaction
+
+    def _hold_lock(self, transaction: ClientTransaction) -> None:
+        self._move(Event.LOCK, transaction)
+        self._lock_version = transaction.version
+        if self.policy.heartbeat_client is not None:
+            HEARTBEATS.keep_alive(transaction, self.policy.heartbeat_client)
 
     @property
     def closed(self) -> bool:
@@ -168,6 +180,13 @@ class Session:
         transaction = self._transaction
         is_installed = isinstance(transaction, ClientTransaction) and transaction.has_callbacks
         return is_installed or self.may_have_temporary_objects
+
+    def unfinished_reads(self) -> ReadSet | None:
+        """Return what the unfinished queries have read, except on the open transaction's snapshot, or None."""
+        if not (unfinished := self.queries.unfinished):
+            return None
+        own = self._transaction.reads if isinstance(self._transaction, DeferredTransaction) else None
+        return unfinished.reads(self.committed_version, own) or None
 
     def require_open(self) -> None:
         """Raise ProgrammingError if the session is closed."""
@@ -295,7 +314,8 @@ class Session:
             result = await self._commit_alone(analysis, chunks)
         else:
             result = await self.guarded(self._in_transaction(analysis, chunks, begin))
-        return to_result_set(result, analysis.verb, is_lazy=self.policy.max_buffered_bytes is not None)
+        rows = to_result_set(result, analysis.verb, is_lazy=self.policy.max_buffered_bytes is not None)
+        return self.queries.remember(rows, ReadSet(self._lock_version)) if analysis.is_query else rows
 
     def _run_local_pragma(self, pragma: Pragma) -> ResultSet | None:
         """Run a pragma, or return None if it needs a server. Warn if it has no effect."""
@@ -315,7 +335,8 @@ class Session:
             return await self.queries.run(analysis, statement, level)
         calls = None if self.functions.callbacks is None else self.functions.new_evaluator()
         try:
-            return await snapshot.read(statement, self.session_state.state, level, calls)
+            rows = await snapshot.read(statement, self.session_state.state, level, calls)
+            return self.queries.remember(rows, snapshot.reads)
         except SnapshotUnsupported:
             return None
         except exceptions.Error:
@@ -483,7 +504,7 @@ class Session:
     def _fit_one_request(self, analyses: Sequence[Analysis]) -> bool:
         needs_stream = self.functions.apply_to_all_statements or self.session_state.defers_keys
         needs_stream = needs_stream and not _sets_change_log(analyses)
-        checks_reads = self.queries.tracks_reads and self.queries.reads  # only a transaction does that
+        checks_reads = self.queries.reads or self.unfinished_reads()  # only a transaction does that
         return not (needs_stream or checks_reads or any(map(self._uses_temporary, analyses)))
 
     async def _commit_in_one_request(
@@ -522,11 +543,17 @@ class Session:
             nonlocal result
             result = await self._in_transaction(analysis, chunks)
 
+        unfinished, version = self.queries.unfinished, self.committed_version
         try:
+            if analysis.is_query:  # it cannot overwrite anything
+                self.queries.unfinished = None
             await self._in_own_transaction(run(), writes=not analysis.is_query, is_one_run=runs_once)
         except exceptions.IntegrityError:
             self.session_state.record_failed_commit(result)
             raise
+        finally:
+            if analysis.is_query:
+                self.queries.unfinished, self.committed_version = unfinished, version
         return result
 
     async def _in_own_transaction(self, operation: Awaitable[T], *, writes: bool = True, is_one_run: bool = False) -> T:
@@ -798,20 +825,31 @@ class Session:
             self.session_state.defers_keys = True
             raise
 
-    def _begin_message(self, reads: ReadSet) -> Request.Begin:
+    def _begin_message(self, reads: ReadSet, unfinished: ReadSet | None) -> Request.Begin:
+        messages = reads.to_messages() + (unfinished.to_messages() if unfinished else [])
         state = self.session_state.state
-        return Request.Begin(
-            database=self.settings.database, connection=state, reads=reads.to_messages(), packs_rows=True
-        )
+        return Request.Begin(database=self.settings.database, connection=state, reads=messages, packs_rows=True)
+
+    async def _require_current(self, transaction: ClientTransaction, unfinished: ReadSet) -> None:
+        """Give up a transaction that has just begun, if an unfinished query is outdated. The state does not change."""
+        if not transaction.is_current(unfinished):
+            await transaction.rollback()
+            raise outdated_query_error()
+        transaction.required_reads.update(unfinished)
 
     async def _lock(self, first: Request | None, *, is_tentative: bool = False) -> ClientTransaction:
         """Begin a transaction on the leader, and send ``first`` with it."""
         self._savepoints, self._began_with_savepoint, self._is_early = [], False, first is not None
-        begin = self._begin_message(self.queries.reads)
+        unfinished = self.unfinished_reads()
+        begin = self._begin_message(self.queries.reads, unfinished)
         begin.implicit, begin.pipelined = is_tentative, self.settings.pipelined
         transaction = await self._writer.begin(begin, first)
         transaction.required_reads = self.queries.reads
-        self._move(Event.LOCK, transaction)  # first, so that the caller must roll back after a conflict
+        if unfinished and not self.queries.tracks_reads:  # otherwise the transaction must be lost
+            await self._require_current(transaction, unfinished)
+        elif unfinished:
+            transaction.required_reads.update(unfinished)
+        self._hold_lock(transaction)  # first, so that the caller must roll back after a conflict
         self.queries.reads = ReadSet()
         await transaction.require_reads_current()
         return transaction
@@ -824,11 +862,14 @@ class Session:
         """
         snapshot.require_current()
         is_empty = not (snapshot.has_read or self._savepoints)
-        begin = self._begin_message(snapshot.reads)
+        unfinished = self.unfinished_reads()
+        begin = self._begin_message(snapshot.reads, unfinished)
         begin.pipelined = self.settings.pipelined and is_empty
         for left in reversed(range(MAX_REPLAYS)):
             transaction = await self._writer.begin(begin, first if is_empty else None)
             try:
+                if unfinished:
+                    await self._require_current(transaction, unfinished)
                 await snapshot.transfer_to(transaction, self._savepoints)
                 break
             except BaseException as error:
@@ -838,7 +879,7 @@ class Session:
                 if not left:
                     snapshot.abort()
                     raise
-        self._move(Event.LOCK, transaction)
+        self._hold_lock(transaction)
         snapshot.close()
         if not is_empty:
             first.connection.CopyFrom(self.session_state.state)  # the reads may have had older pragmas
@@ -853,7 +894,7 @@ class Session:
         """
         for _ in range(MAX_REPLAYS):
             if (replayed := await lost.replay(self._writer.with_new_key)) is not None:
-                self._move(Event.LOCK, replayed)
+                self._hold_lock(replayed)
                 await replayed.require_reads_current()
                 return replayed
         raise exceptions.transaction_lost_error(f"it was aborted again in each of {MAX_REPLAYS} replays")

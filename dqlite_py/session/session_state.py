@@ -56,7 +56,6 @@ class SessionState:
         self.counters: sql_pb2.Connection | None = None  # the counters and the time zone alone, once any is set
         self._has_time_zone = has_time_zone
         self._zone_names: object = None  # ``time.tzname`` at the last check; ``time.tzset`` replaces that tuple
-        self.own_commit_version = 0  # the database's version after this connection's latest commit
         self.query_only = False
         self.defers_keys = False  # PRAGMA defer_foreign_keys, until a transaction on the leader takes it over
         self.has_foreign_keys_pragma = False  # whether a pragma has replaced the initial setting
@@ -185,7 +184,6 @@ class SessionState:
         other connections.
         """
         self.state.own_versions += max(0, version - previous_version)
-        self.own_commit_version = max(self.own_commit_version, version)
 
     def record_failure(self, verb: str, error: Error) -> None:
         """Update the counters after a statement has failed. SQLite does not undo its effect on them."""

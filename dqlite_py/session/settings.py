@@ -13,9 +13,7 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.session.exceptions import InterfaceError, InvalidSettingType, InvalidSettingValue
 
 DEFAULT_PORT = 2379
-ISOLATION_LEVELS = ("DEFERRED", "SERIALIZABLE", "IMMEDIATE")
-# sqlite3's other level names. With them a write begins the transaction, as with DEFERRED.
-ISOLATION_LEVEL_ALIASES = {"": "DEFERRED", "EXCLUSIVE": "DEFERRED"}
+ISOLATION_LEVELS = ("DEFERRED", "IMMEDIATE", "EXCLUSIVE", "SERIALIZABLE")
 # Arguments of sqlite3.connect() that are accepted and have no effect.
 IGNORED_SQLITE3_ARGUMENTS = {"cached_statements", "check_same_thread", "uri"}
 # The lowest timeout_s that sqlite3's `timeout` implies. Programs choose that for lock waits, but
@@ -71,12 +69,11 @@ class Settings:
     addresses: tuple[str, ...] = (f"127.0.0.1:{DEFAULT_PORT}",)
     database: str = ""
     consistency: str = "linearizable"
-    # True: each statement commits by itself. False: a write begins a transaction.
-    autocommit: bool = False
-    # DEFERRED: a transaction begins with its first write, as in sqlite3. SERIALIZABLE: like
-    # DEFERRED, but the transaction fails if data read before that write has changed. IMMEDIATE: a
-    # read also begins a transaction. None: each statement commits by itself, except after an
-    # explicit BEGIN.
+    # As in sqlite3. True: each statement commits by itself. False: a transaction is always open.
+    # None stands for LEGACY_TRANSACTION_CONTROL: isolation_level decides.
+    autocommit: bool | None = None
+    # As in sqlite3, a write begins a transaction, unless this is None. With SERIALIZABLE, that
+    # transaction fails if data that was read before it has changed.
     isolation_level: str | None = "DEFERRED"
     # Begin a transaction while earlier ones are still being replicated. The rowcount and lastrowid of
     # its writes then hold only if it commits, and a leader change is more likely to abort it.
@@ -107,7 +104,7 @@ class Settings:
 
     def __post_init__(self) -> None:
         Consistency.parse(self.consistency)
-        if self.isolation_level not in (*ISOLATION_LEVELS, None):
+        if self.isolation_level not in (*ISOLATION_LEVELS, "", None):
             raise InvalidSettingValue(
                 f"invalid isolation_level {self.isolation_level!r}: use {', '.join(ISOLATION_LEVELS)} or None"
             )
@@ -200,10 +197,19 @@ def _from_sqlite3_arguments(changes: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(level, str | None):
         raise InvalidSettingType("isolation_level must be a str or None")
     if level is not None:
-        changes["isolation_level"] = ISOLATION_LEVEL_ALIASES.get(str.upper(level), str.upper(level))
-    if "autocommit" in changes:  # -1 leaves the decision to isolation_level, like False
-        changes["autocommit"] = changes["autocommit"] is True
+        changes["isolation_level"] = str.upper(level)
+    if "autocommit" in changes:
+        changes["autocommit"] = parse_autocommit(changes["autocommit"])
     return changes
+
+
+def parse_autocommit(value: object) -> bool | None:
+    """Return a value of sqlite3's ``autocommit`` as the setting of that name. Raises InvalidSettingValue."""
+    if isinstance(value, bool):
+        return value
+    if isinstance(value, int) and value == -1:
+        return None
+    raise InvalidSettingValue("autocommit must be True, False, or sqlite3.LEGACY_TRANSACTION_CONTROL")
 
 
 SETTING_TYPES = {one.name: str(one.type) for one in fields(Settings)}
@@ -247,16 +253,11 @@ def _parts(hosts: str) -> list[str]:
 
 
 class LegacyTransactionControl(int):
-    """The value -1 of ``sqlite3.LEGACY_TRANSACTION_CONTROL``, but falsy and equal to False.
+    """The value -1 of ``sqlite3.LEGACY_TRANSACTION_CONTROL``, but falsy.
 
     Libraries compare ``autocommit`` with sqlite3's constant, while programs test ``if not
     connection.autocommit``. This value satisfies both.
     """
-
-    def __eq__(self, other: object) -> bool:
-        return other in (-1, 0)
-
-    __hash__ = int.__hash__
 
     def __bool__(self) -> bool:
         return False

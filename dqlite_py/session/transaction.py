@@ -7,6 +7,7 @@ program cannot distinguish the new transaction from the lost one, and continues 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from sqlite3 import SQLITE_INTERRUPT
@@ -19,6 +20,7 @@ from dqlite_py.session import exceptions
 from dqlite_py.session.failover import FailoverClient, Idempotency
 from dqlite_py.session.forks import CallOwnedByParent
 from dqlite_py.session.large_values import SEQUENCE_BYTES, SMALL_REQUEST_BYTES, split_request
+from dqlite_py.session.read_set import ReadSet
 from dqlite_py.session.server_errors import describe_failure, oversized_request_error, too_large_error
 from dqlite_py.session.session_state import last_change_count
 from dqlite_py.session.transport import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
@@ -30,6 +32,8 @@ Request = sql_pb2.TransactRequest
 MAX_REPLAY_REQUESTS, MAX_REPLAY_BYTES = 1000, 4 << 20
 MAX_REPLAYS = 5  # for a transaction that is lost repeatedly
 _CALLBACK_STEP_BYTES = 256  # the result of a function counts as this many more bytes, but not as a request
+# After such a pause, a server or a proxy may have ended the transaction without being able to say why.
+LONG_PAUSE_S = 9.0
 BEGIN_SEQUENCE_NUMBER = 1
 SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
 # A function that calls its argument with a new idempotency key.
@@ -67,59 +71,6 @@ class ReplayHistory:
             self.steps.clear()
             return False
         return True
-
-
-class ReadSet:
-    """The tables that a connection read before its transaction began.
-
-    Each table is stored with the version that the database had when the table was read. The leader
-    uses these versions to detect conflicts under SERIALIZABLE.
-    """
-
-    def __init__(self) -> None:
-        self._versions: dict[str, int] = {}  # by table; the empty name stands for all tables
-
-    def add(self, response: sql_pb2.QueryResponse) -> None:
-        """Record the tables that a query has read.
-
-        If the response does not report these tables, the query counts as having read all tables.
-        A query without a table may still depend on the schema, through a view.
-        """
-        names = (response.tables.names or ("sqlite_schema",)) if response.HasField("tables") else ("",)
-        for name in names:
-            self._add(name, response.version)
-
-    def update(self, other: ReadSet, current_at: int = 0) -> None:
-        """Record the reads of ``other``. Writes up to the version ``current_at`` do not conflict with them."""
-        for name, version in other._versions.items():
-            self._add(name, max(version, current_at))
-
-    def _add(self, name: str, version: int) -> None:
-        # A later read can see an older version, on a member that lags.
-        self._versions[name] = min(version, self._versions.get(name, version))
-
-    def __bool__(self) -> bool:
-        return bool(self._versions)
-
-    def advance_to(self, version: int) -> None:
-        """Record that none of the tables has been written up to ``version``."""
-        self._versions = dict.fromkeys(self._versions, version)
-
-    def to_messages(self) -> list[sql_pb2.Read]:
-        """Encode the tables and versions as protobuf messages, so that the leader can check them
-        for later writes.
-        """
-        return [
-            sql_pb2.Read(version=version, tables=[name] if name else ()) for name, version in self._versions.items()
-        ]
-
-    def all_reads_saw_version(self, version: int) -> bool:
-        """Return whether all recorded reads saw the database at ``version``.
-
-        If ``version`` is the current version, this means that nothing has been written since the
-        reads.
-        """
-        return all(version == read for read in self._versions.values())
 
 
 class ClientTransaction:
@@ -160,6 +111,8 @@ class ClientTransaction:
         self._max_request_bytes = 0  # of the connected server; 0 if it has announced no limit
         self._is_pending_unsent = False  # it may be too large for one message
         self._finished_requests = 0  # a statement's callbacks do not count
+        self._response_time_s = time.time()  # unlike the monotonic clock, this includes a suspension
+        self._pause_s = 0.0  # before a request that has not been served yet
         self._history = ReplayHistory()
         self._replay_target: ClientTransaction | None = None  # an open transaction to replay in
 
@@ -200,9 +153,13 @@ class ClientTransaction:
         begun._is_pending_unsent = first is not None and len(requests) == 1
         return begun
 
+    def is_current(self, reads: ReadSet) -> bool:
+        """Return whether no table of ``reads``, which were part of the Begin message, has been written since."""
+        return self.are_reads_current or reads.all_reads_saw_version(self.version)
+
     async def require_reads_current(self) -> None:
         """Raise TransactionLost if a table of ``required_reads`` was written before this transaction began."""
-        if not (self.are_reads_current or self.required_reads.all_reads_saw_version(self.version)):
+        if not self.is_current(self.required_reads):
             self.is_lost, self.is_replayable = True, False
             await self.rollback()  # last, because the caller may be cancelled here
             raise exceptions.read_conflict_error()
@@ -215,7 +172,8 @@ class ClientTransaction:
         there. Otherwise a transaction is begun with a new idempotency key.
 
         Returns None if the new transaction is aborted too. Raises TransactionLost if a response
-        differs from the original response, or if no server can be reached.
+        differs from the original response, if no server can be reached, or if another writer has
+        committed during a long pause, in which the program believed that it had the lock.
         """
         replayed, self._replay_target = self._replay_target, None
         if replayed is None:
@@ -224,6 +182,10 @@ class ClientTransaction:
             except exceptions.OperationalError as error:
                 raise exceptions.transaction_lost_error(f"it could not be replayed: {error}") from error
         try:
+            if self._pause_s >= LONG_PAUSE_S and replayed.version != self.version:
+                raise exceptions.transaction_lost_error(
+                    f"another writer got its lock while the program paused for {self._pause_s:.0f} s"
+                )
             replayed.required_reads = self.required_reads
             return replayed if await self._replay_in(replayed) else None
         except BaseException:
@@ -297,6 +259,7 @@ class ClientTransaction:
 
     async def _send(self, request: Request) -> None:
         request.sequence = self._sequence = self._sequence + 1
+        self._pause_s = time.time() - self._response_time_s
         await self._stream.send(request)
 
     async def result(self) -> sql_pb2.Result:
@@ -330,7 +293,7 @@ class ClientTransaction:
         response = await (self._exchange_large() if self._is_pending_unsent else self._receive())
         self.is_open = response.open
         if response.HasField("error") and not self.is_open:
-            error = exceptions.from_statement_error(response.error)
+            error = self._final_error(response)
             if isinstance(error, exceptions.TransactionLost):
                 self.is_lost = True
                 raise error
@@ -345,6 +308,11 @@ class ClientTransaction:
         self.results = (response.result,) if is_single else response.results
         self.record(request, response)
         return response
+
+    def _final_error(self, response: Any) -> exceptions.DatabaseError:
+        """Return the error of a response that has ended the transaction."""
+        self.is_replayable &= response.error.reason != sql_pb2.IDLE_TIMEOUT
+        return exceptions.from_statement_error(response.error)
 
     def record(self, request: Request, response: Any) -> None:
         """Record a request with the response that a replay must get for it."""
@@ -363,7 +331,7 @@ class ClientTransaction:
         response = await self._receive()
         if not response.open:
             self.is_open, self.is_lost = False, True
-            raise exceptions.from_statement_error(response.error)
+            raise self._final_error(response)
         return response.temporary_copy if response.HasField("temporary_copy") else None
 
     async def commit(self, temporary_id: bytes = b"") -> int:
@@ -396,7 +364,7 @@ class ClientTransaction:
             raise exceptions.outcome_unknown_error(SEQUENCE_MISMATCH_MESSAGE)
         if response.HasField("error"):
             self.commit_sent, self.is_lost = False, True
-            raise exceptions.from_statement_error(response.error)
+            raise self._final_error(response)
         return response.version  # type: ignore[no-any-return]
 
     async def commit_as_fence(self) -> int:
@@ -476,6 +444,7 @@ class ClientTransaction:
         if response.sequence != self._sequence:
             self.abort()
             raise exceptions.transaction_lost_error(SEQUENCE_MISMATCH_MESSAGE)
+        self._response_time_s = time.time()
         return response
 
     def _leave_failed_server(self, failure: CallFailed) -> None:

@@ -27,6 +27,8 @@ MAX_BUSY_TIMEOUT_MS: Final = 5000
 DEMOTE_AFTER_CPU_S: Final = 0.1  # that a statement has used in one time slice
 ABANDON_AFTER_CPU_S: Final = 0.5  # that a statement has used although it had to end
 
+SILENCE_LIMIT_S: Final = 10.0
+
 
 @dataclass(frozen=True, slots=True)
 class SqlTimeLimits:
@@ -41,14 +43,22 @@ class SqlTimeLimits:
     query_cpu_s: float = 30.0
     """CPU time that a query may use before it produces its next row."""
 
-    transaction_idle_s: float = 10.0
-    """The longest pause between two requests of a transaction, enforced while other writers wait."""
+    transaction_pause_s: float = math.inf
+    """The longest pause between two requests of a transaction, enforced while other writers wait.
+
+    If it is infinite, a transaction only has to send a request or a heartbeat every ``SILENCE_LIMIT_S``.
+    """
 
     function_call_s: float = 10.0
     """How long a statement waits for one result of a function in its client."""
 
     function_calls_s: float = 300.0
     """How long a statement waits for such results in total."""
+
+    @property
+    def transaction_idle_s(self) -> float:
+        """How long a transaction without heartbeats may pause while other writers wait."""
+        return SILENCE_LIMIT_S if self.transaction_pause_s == math.inf else self.transaction_pause_s
 
 
 def busy_timeout_s(connection: pb.Connection) -> float:

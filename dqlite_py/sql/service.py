@@ -47,7 +47,7 @@ from dqlite_py.sql.restore import RestoreService
 from dqlite_py.sql.result_stream import ResultStream
 from dqlite_py.sql.temporary_tables import TemporaryTables
 from dqlite_py.sql.transaction_proxy import TransactionProxy
-from dqlite_py.sql.transactions import LeaderTransactions
+from dqlite_py.sql.transactions import KEEP_ALIVE_CALL, LeaderTransactions
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterFairness
 from dqlite_py.sqlite.readers import cancel_with_current_read
@@ -194,6 +194,14 @@ class SqlService:
         self._writes.interrupt(name, key)
         self._transactions.interrupt(name, key)
         return b""
+
+    async def keep_alive(self, name: str, key: str, caller: Caller | None) -> None:
+        """Tell the leader that the client of the transaction with this idempotency key is alive.
+
+        Raises an AuthRefusal, or the errors of a call to the leader.
+        """
+        if key:
+            await self._replica.call_leader(KEEP_ALIVE_CALL, msgpack.packb([caller, name, key]), _INTERRUPT_S)
 
     def create_transaction_proxy(self) -> TransactionProxy:
         """Return a proxy for a client's new interactive transaction."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -50,6 +51,7 @@ from dqlite_py.sql.temporary_tables import TemporaryTables, TransactionTemporari
 from dqlite_py.sql.versions import version_at
 from dqlite_py.sql.writer_shares import WriterFairness
 from dqlite_py.sqlite.statement_errors import (
+    SQLITE_ABORT,
     SQLITE_ABORT_ROLLBACK,
     SQLITE_AUTH,
     SQLITE_FULL,
@@ -72,8 +74,10 @@ T = TypeVar("T")
 
 TRANSACTION_BEGIN_CALL: Final = "sql.begin"
 TRANSACTION_STEP_CALL: Final = "sql.step"
+KEEP_ALIVE_CALL: Final = "sql.keep_alive"
 MAX_PACKED_RESULT_BYTES: Final = 18 << 20  # per result, which can have a row of large values
 REPLAY_PRIORITY_S: Final = 0.2  # time for a client to find the new leader after a failover
+_MAX_REMEMBERED_TIMEOUTS: Final = 1000
 _BATCH_RESULT_BYTES: Final = 256 << 10
 _CALLBACK_REQUESTS: Final = ("execute_with_callbacks", "function_result")
 _CALLBACKS_NEED_READ: Final = whole_request_error(
@@ -199,6 +203,7 @@ class LeaderTransactions:
         self._limits = limits
         self._open: dict[bytes, _OpenTransaction] = {}
         self._queued: set[bytes] = set()  # transactions that wait to begin and still have a client
+        self._timed_out = deque[bytes](maxlen=_MAX_REMEMBERED_TIMEOUTS)  # the latest that have left ``_open``
         self._executing: list[bytes] = []  # the transaction of each running statement
         self._polled_members: set[int] = set()  # members with a liveness poll in flight
         self._replay_priority = TransactionReplayGate()
@@ -207,6 +212,7 @@ class LeaderTransactions:
         replica.add_leadership_listener(self._replay_priority)
         replica.register_call(TRANSACTION_BEGIN_CALL, self._serve_begin)
         replica.register_call(TRANSACTION_STEP_CALL, self._serve_step)
+        replica.register_call(KEEP_ALIVE_CALL, self._serve_keep_alive)
 
     async def _end_abandoned(self) -> None:
         """End the transactions, open or queued, whose clients have disconnected."""
@@ -236,6 +242,8 @@ class LeaderTransactions:
     def _forget(self, transaction_id: bytes) -> None:
         if (transaction := self._open.pop(transaction_id, None)) is not None:
             transaction.grant.close()
+            if transaction.writer.has_timed_out:
+                self._timed_out.append(transaction_id)
             if transaction.large_values is not None:
                 transaction.large_values.close()
             if transaction.calling is not None:
@@ -350,7 +358,7 @@ class LeaderTransactions:
         transaction = self._open.get(transaction_id)
         if transaction is None:
             self._queued.discard(transaction_id)
-            response = rolled_back_response()
+            response = self._timed_out_response() if transaction_id in self._timed_out else rolled_back_response()
         elif request.WhichOneof("request") == "rollback":
             self._abandon(transaction_id)
             self._forget(transaction_id)
@@ -389,7 +397,25 @@ class LeaderTransactions:
                 except TransactionEnded:
                     response = rolled_back_response()
             transaction.grant.raise_if_revoked()
+        if transaction is not None and transaction.writer.has_timed_out and response.HasField("error"):
+            response = self._timed_out_response()
         return encode_write_reply(self._replica, response)
+
+    def _timed_out_response(self) -> pb.TransactResponse:
+        # A client that does not know the reason would replay the transaction after SQLITE_ABORT_ROLLBACK.
+        reason = f"it was idle for {self._limits.transaction_idle_s:g} s, so a waiting writer got its lock"
+        return rolled_back_response(f"{reason}. Nothing was committed: retry", SQLITE_ABORT, pb.IDLE_TIMEOUT)
+
+    async def _serve_keep_alive(self, payload: bytes) -> bytes:
+        caller, name, key = msgpack.unpackb(payload)
+        require_write_permission(await self._auth_cache.committed_state(), unpack_caller(caller), name)
+        if self._limits.transaction_pause_s == math.inf:
+            for transaction in self._with_key(name, key):
+                transaction.writer.keep_alive()
+        return b""
+
+    def _with_key(self, name: str, key: str) -> list[_OpenTransaction]:
+        return [one for one in self._open.values() if (one.database, one.idempotency_key) == (name, key)]
 
     async def _run_with_large_values(
         self, transaction: _OpenTransaction, request: pb.TransactRequest
@@ -507,9 +533,8 @@ class LeaderTransactions:
 
     def interrupt(self, name: str, key: str) -> None:
         """Interrupt the running statement of the transaction with this idempotency key, if any."""
-        for transaction in self._open.values():
-            if (transaction.database, transaction.idempotency_key) == (name, key):
-                transaction.cpu_deadline.stopped = True
+        for transaction in self._with_key(name, key):
+            transaction.cpu_deadline.stopped = True
 
     async def _commit(self, transaction: _OpenTransaction, temporary_id: bytes) -> pb.TransactResponse:
         database, tenant = transaction.writer.database, transaction.cpu_deadline.tenant
@@ -680,7 +705,7 @@ def _success_response(result: pb.Result | None, batch: list[pb.Result]) -> pb.Tr
 
 
 def rolled_back_response(
-    reason: str = "it blocked other writers for too long, or the leader changed. Nothing was committed: retry",
+    reason: str = "the leader changed, or lost contact with this server. Nothing was committed: retry",
     code: int = SQLITE_ABORT_ROLLBACK,
     reason_code: pb.Reason.ValueType = pb.NO_REASON,
 ) -> pb.TransactResponse:

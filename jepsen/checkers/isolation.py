@@ -9,7 +9,7 @@ into the real transactions, and the checker allows no anomaly between those.
 - DEFERRED: the transaction begins with the first write, as in Python's ``sqlite3``. Each earlier
   read is a transaction of its own, so an update may depend on a value that has changed.
 - SERIALIZABLE: like DEFERRED, but the reads before an accepted write belong to its transaction.
-- IMMEDIATE: the transaction begins with the first statement.
+- IMMEDIATE: the program executes BEGIN IMMEDIATE before its first statement.
 """
 
 from __future__ import annotations

@@ -145,7 +145,7 @@ class DriverAppends(Workload):
         def work() -> Reply:
             with classify_exceptions():
                 done = self.run(connection, *micro, consistency=consistency)
-                connection.commit()  # under IMMEDIATE, even a read blocks all writers
+                connection.commit()
                 return self.to_reply([done])
 
         done = session.record("txn", work, value=[micro], extra=extra, reads_only=True)
@@ -180,7 +180,9 @@ class DriverAppends(Workload):
 
         def work() -> Reply:
             with classify_exceptions():
-                if connection.isolation_level is None and len(micro) > 1:
+                if connection.isolation_level == "IMMEDIATE":
+                    connection.execute("BEGIN IMMEDIATE")
+                elif connection.isolation_level is None and len(micro) > 1:
                     connection.execute("BEGIN")
                 done: list[Sequence[Any]] = []
                 for each in micro:

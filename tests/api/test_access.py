@@ -65,6 +65,7 @@ EXPECTED = {
         "dqlite.v1.SQL/Execute",
         "dqlite.v1.SQL/Read",
         "dqlite.v1.SQL/Interrupt",
+        "dqlite.v1.SQL/KeepAlive",
         "dqlite.v1.SQL/ListDatabases",
     },
     Access.ANY_USER: {"etcdserverpb.Cluster/MemberList", "etcdserverpb.Maintenance/Status"},

@@ -321,8 +321,7 @@ def test_autocommit_reports_legacy_transaction_control(driver: Driver) -> None:
     if driver.kind != "sqlite3":  # sqlite3's -1 is truthy
         connection = driver.connect()
         assert not connection.autocommit
-        assert connection.autocommit == False  # noqa: E712 - as programs write it
-        assert connection.autocommit != True  # noqa: E712
+        assert connection.autocommit not in (True, False)
 
 
 # --- values -----------------------------------------------------------------------------------

@@ -44,7 +44,8 @@ def test_a_writer_that_only_waited_gets_database_is_locked(driver: Driver, isola
     for sql in ("INSERT INTO t VALUES ('refused')", "BEGIN IMMEDIATE"):
         with pytest.raises(client.OperationalError, match=r"^database is locked$"):
             waiter.execute(sql)
-        assert not waiter.in_transaction
+        assert waiter.in_transaction == (isolation_level is not None and sql.startswith("INSERT"))  # as in sqlite3
+        waiter.rollback()
     holder.commit()
     waiter.execute("INSERT INTO t VALUES ('waiter')")
     waiter.commit()

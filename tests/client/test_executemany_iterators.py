@@ -29,12 +29,12 @@ def stored(connection: dqlite_py.Connection) -> list[int]:
     return [a for (a,) in connection.execute("SELECT a FROM t ORDER BY a")]
 
 
-@pytest.mark.parametrize("autocommit", [True, False])
+@pytest.mark.parametrize("autocommit", [True, False, -1])
 def test_an_iterator_sees_the_earlier_sets(connection: dqlite_py.Connection, autocommit: bool) -> None:
     connection.autocommit = autocommit
     assert connection.executemany(INSERT, (connection.execute(NEXT).fetchone() for _ in range(3))).rowcount == 3
     connection.executemany(INSERT, connection.execute("SELECT -a FROM t WHERE a < 3"))
-    assert (stored(connection), connection.in_transaction) == ([-2, -1, 1, 2, 3, 4], not autocommit)
+    assert (stored(connection), connection.in_transaction) == ([-2, -1, 1, 2, 3, 4], autocommit is not True)
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,7 @@ def test_a_cluster_whose_leaders_are_killed_gives_the_results_of_sqlite3(tmp_pat
 def test_concurrent_clerks_neither_lose_nor_duplicate_orders_while_leaders_are_killed() -> None:
     with Cluster() as cluster:
         cluster.start()
-        url = f"dqlite://{','.join(cluster.endpoints)}/shop?create=true&isolation_level=IMMEDIATE"
+        url = f"dqlite://{','.join(cluster.endpoints)}/shop?create=true&isolation_level=SERIALIZABLE"
         first = client.connect(url)
         Shop(first, client).open()
 

@@ -314,14 +314,14 @@ def test_a_read_at_any_consistency_causes_a_conflict(own: DriverAndFake, consist
     assert count(connection) == 1
 
 
-def test_immediate_transactions_hold_the_database_from_their_first_read(own: DriverAndFake) -> None:
+def test_under_immediate_only_a_write_begins_a_transaction(own: DriverAndFake) -> None:
     connection = connect_with_table(own, isolation_level="IMMEDIATE")
     assert count(connection) == 0
-    assert connection.in_transaction
+    assert not connection.in_transaction
     connection.execute("INSERT INTO t VALUES (1)")
+    assert connection.in_transaction
     connection.commit()
     assert count(connection) == 1
-    connection.rollback()
 
 
 def test_a_read_has_the_requested_consistency(own: DriverAndFake) -> None:
@@ -371,7 +371,7 @@ def test_a_large_script_is_one_transaction_too(own: DriverAndFake) -> None:
         connection.executescript(large * 2)
     assert (count(connection), connection.in_transaction) == (0, False)
     connection.executescript(large)
-    assert (count(connection), connection.autocommit) == (1, False)
+    assert (count(connection), connection.isolation_level) == (1, "DEFERRED")
 
 
 def test_users_log_in_and_again_when_their_token_has_expired() -> None:

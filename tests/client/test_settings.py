@@ -32,7 +32,9 @@ def test_servers_may_have_ipv6_addresses() -> None:
 
 
 def test_arguments_win_over_the_url() -> None:
-    assert Settings.parse("dqlite:///app?autocommit=true", autocommit=False, database="b") == (Settings(database="b"))
+    assert Settings.parse("dqlite:///app?autocommit=true", autocommit=False, database="b") == Settings(
+        database="b", autocommit=False
+    )
 
 
 @pytest.mark.parametrize(

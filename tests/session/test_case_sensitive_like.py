@@ -44,7 +44,7 @@ def test_like_follows_the_pragma_of_its_connection(connect, member, tmp_path, se
                 assert (found.error, found.rows) == (expected.error, expected.rows), (sql, found)
 
 
-@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.parametrize("autocommit", [-1, True])
 def test_the_pragma_cannot_make_an_index_inconsistent(connect, autocommit):
     plain, sensitive = connect(autocommit=True), connect(autocommit=autocommit)
     index, insert = "CREATE INDEX capital ON t (name) WHERE name LIKE 'A%'", "INSERT INTO t VALUES ('ann')"

@@ -69,7 +69,7 @@ def test_a_replay_skips_interrupted_and_oversized_statements_but_not_their_pragm
 
 @pytest.mark.ci
 @pytest.mark.sampled
-@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.parametrize("autocommit", [-1, True])
 def test_a_value_of_16_mib_is_stored(connect, autocommit):
     connection, data = connect(autocommit=autocommit), Random(1).randbytes(16 * MIB)
     connection.execute(TABLE)
@@ -125,7 +125,7 @@ def test_a_large_value_is_stored_once_if_the_leader_changes_between_its_parts(tm
         assert [row in rows and row[0] for row in connection.execute("SELECT * FROM file")] == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.parametrize("autocommit", [-1, True])
 @pytest.mark.parametrize("table", ["search", "note"])
 def test_a_full_text_index_accepts_deletions_above_the_quota(connect, table, autocommit):
     connection, random = connect(autocommit=autocommit), Random(1)

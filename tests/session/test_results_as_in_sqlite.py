@@ -10,7 +10,8 @@ import pytest
 import dqlite_py
 from dqlite_py.client.grpc_transport import GrpcTransport
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.session.transaction import ClientTransaction, ReadSet, are_equivalent
+from dqlite_py.session.read_set import ReadSet
+from dqlite_py.session.transaction import ClientTransaction, are_equivalent
 from dqlite_py.session.transport import EXECUTE_RPC, CallFailed, run_blocking
 from harness.processes import Cluster
 from harness.products import Dqlite
@@ -226,9 +227,10 @@ def test_temporary_tables_survive_a_failover_after_a_statement_has_started_again
     with Cluster(Dqlite(), 3) as cluster:
         cluster.start()
         url = f"dqlite://{','.join(cluster.endpoints)}/app?create=true"
-        with closing(dqlite_py.connect(url, isolation_level="IMMEDIATE")) as connection:
+        with closing(dqlite_py.connect(url)) as connection:
             connection.create_function("own", 0, int)
             connection.execute("CREATE TEMP TABLE memo (a)")
+            connection.execute("BEGIN IMMEDIATE")
             assert attempt(connection, "SELECT * FROM missing") == "no such table: missing"
             cluster.move_leader_to(cluster.members[1])
             connection.execute("INSERT INTO memo VALUES (1)")

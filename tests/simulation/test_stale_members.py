@@ -51,7 +51,7 @@ UNDECIDED = (*(errors.OutcomeUnknown, errors.NoLeader), *(errors.UnhealthyCluste
 # Routes that are served from local state on purpose; replica/DESIGN.md gives the reasons.
 LOCAL_ROUTES = {
     *("Maintenance/Status", "Maintenance/Hash", "Maintenance/HashKV", "Maintenance/Snapshot", "Usage/ScanUsage"),
-    *("Maintenance/Defragment", "Lease/LeaseLeases", "Watch/Watch", "SQL/Interrupt"),
+    *("Maintenance/Defragment", "Lease/LeaseLeases", "Watch/Watch", "SQL/Interrupt", "SQL/KeepAlive"),
     *("Admin/Check", "Admin/Checkpoint", "Admin/Describe", "Admin/Overview", "Admin/Snapshot", "Join/Challenge"),
     *("Health/Check", "Health/Watch", "ServerReflection/ServerReflectionInfo"),
 }

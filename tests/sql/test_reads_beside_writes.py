@@ -188,7 +188,7 @@ def check_all_readers(address: str, level: str, directory: Path) -> None:
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("autocommit", [True, False])
+@pytest.mark.parametrize("autocommit", [True, -1])
 def test_every_api_reads_during_an_endless_write(tmp_path: Path, autocommit: bool) -> None:
     (own,) = addresses(1, tmp_path, proxied=False)
     urls = {"listen_client_urls": f"http://{own.client}", "listen_peer_urls": f"http://{own.host}:{own.real_peer_port}"}

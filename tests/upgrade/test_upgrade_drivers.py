@@ -70,8 +70,9 @@ def test_functions_temporary_tables_and_serializable_work_with_either_release_in
 
 def increment_counters(url: str, own: int, count: int) -> None:
     """Read and increment a private and a shared counter, in ``count`` pipelined transactions."""
-    with closing(dqlite_py.connect(url, pipelined=True, isolation_level="IMMEDIATE", timeout=60)) as connection:
+    with closing(dqlite_py.connect(url, pipelined=True, timeout=60)) as connection:
         for _ in range(count):
+            connection.execute("BEGIN IMMEDIATE")
             for key in (own, 0):
                 (value,) = connection.execute("SELECT value FROM counter WHERE id = ?", (key,)).fetchone()
                 connection.execute("UPDATE counter SET value = ? WHERE id = ?", (value + 1, key))

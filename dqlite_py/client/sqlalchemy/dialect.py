@@ -11,7 +11,7 @@ from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 import dqlite_py.client
 from dqlite_py.session.exceptions import Error, is_permission_denied
-from dqlite_py.session.settings import ISOLATION_LEVELS
+from dqlite_py.session.settings import ISOLATION_LEVELS, LEGACY_TRANSACTION_CONTROL
 
 CONSISTENCY_OPTION = "dqlite_consistency"
 AUTOCOMMIT = "AUTOCOMMIT"
@@ -71,7 +71,7 @@ class DqliteDialect(SQLiteDialect):
         """
 
         def configure(dbapi_connection: Any) -> None:
-            dbapi_connection.emulation.commits_on_release = False
+            dbapi_connection.emulation.serves_framework = True
 
         return configure
 
@@ -112,16 +112,16 @@ class DqliteDialect(SQLiteDialect):
 
     def set_isolation_level(self, dbapi_connection: Any, level: str) -> None:
         """Set the isolation level for the connection's future transactions."""
-        dbapi_connection.autocommit = level == AUTOCOMMIT
-        if level != AUTOCOMMIT:
-            known = "DEFERRED" if level == READ_UNCOMMITTED else level
-            dbapi_connection.isolation_level = known
+        if level == AUTOCOMMIT:
+            dbapi_connection.autocommit = True
+            return
+        is_always_open = dbapi_connection.session.settings.autocommit is False
+        dbapi_connection.autocommit = False if is_always_open else LEGACY_TRANSACTION_CONTROL
+        dbapi_connection.isolation_level = "DEFERRED" if level == READ_UNCOMMITTED else level
 
     def get_isolation_level(self, dbapi_connection: Any) -> Any:
         """Return the connection's isolation level, or AUTOCOMMIT."""
-        if dbapi_connection.autocommit:
-            return AUTOCOMMIT
-        return dbapi_connection.isolation_level
+        return AUTOCOMMIT if dbapi_connection.autocommit else dbapi_connection.isolation_level or "DEFERRED"
 
     def detect_autocommit_setting(self, dbapi_conn: Any) -> bool:
         """Return whether the connection is in autocommit mode."""

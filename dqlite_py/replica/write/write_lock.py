@@ -270,6 +270,7 @@ class WriteLockScheduler:
             and self.current_transaction.is_overdue
             and (queued or self.has_waiting_transaction)
         ):
+            self.current_transaction.has_timed_out = True
             self.current_transaction.roll_back()
         return last
 
@@ -322,6 +323,7 @@ class InteractiveTransaction:
         self._idle_limit_s = limit_s
         self._overdue_at_s = math.inf  # finite only while the client is idle
         self.has_ended = False
+        self.has_timed_out = False  # it was rolled back because it was idle while another writer waited
         self.began_between_entries = False  # it sees commits that had no log entry yet
         self.database = hosted.status()
         self.machine = hosted.machine
@@ -353,6 +355,11 @@ class InteractiveTransaction:
 
     def _start_pause(self) -> None:
         self._overdue_at_s = self._scheduler.clock.now_s() + self._idle_limit_s
+
+    def keep_alive(self) -> None:
+        """Restart the client's current pause, if it is idle."""
+        if self.is_idle:
+            self._start_pause()
 
     def mark_ended(self) -> None:
         """Mark the transaction as ended, so that it accepts no further statements."""

@@ -191,7 +191,8 @@ class Sqlite3StepRunner(StepRunner):
     def write_blob(self, offset, data):
         old = self.read_blob()
         new = old[:offset] + data + old[offset + len(data) :]
-        self.connection.execute("UPDATE file SET data = ?", (new,))
+        # Like a blob write, this statement begins no transaction.
+        self.connection.execute("WITH unused AS (SELECT 1) UPDATE file SET data = ?", (new,))
 
     def read_blob(self):
         return self.connection.execute("SELECT data FROM file").fetchone()[0]

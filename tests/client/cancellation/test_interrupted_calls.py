@@ -206,7 +206,7 @@ def test_a_response_to_another_request_is_an_error(url, connection, commits):
     connection.execute("INSERT INTO t VALUES (1)")
     stale = Request(execute=sql_pb2.Statement(sql="SELECT 'stale'"), sequence=99)
     run_blocking(connection.session._transaction._stream.send(stale))
-    with pytest.raises(dqlite_py.OperationalError, match="another request"):
+    with pytest.raises(dqlite_py.OutcomeUnknown if commits else dqlite_py.TransactionLost, match="another request"):
         connection.commit() if commits else connection.execute("SELECT 'own'")
 
 

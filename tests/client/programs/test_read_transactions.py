@@ -267,7 +267,7 @@ def test_reads_that_are_too_large_to_record_are_checked_by_table(pair, monkeypat
         (None, ["BEGIN TRANSACTION immediate"], False),  # the name of the transaction
         (None, ["begin /* now */ immediate"], True),
         (None, ["BEGIN EXCLUSIVE TRANSACTION"], True),
-        ("IMMEDIATE", ["BEGIN"], True),
+        ("IMMEDIATE", ["BEGIN"], False),
         ("SERIALIZABLE", [FIRST, "BEGIN"], True),
     ],
 )

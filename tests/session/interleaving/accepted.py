@@ -11,11 +11,9 @@ from enum import Enum
 
 class Accepted(Enum):
     EARLY_BEGIN = "The start of a transaction"
-    NO_BEGIN = "`executemany()` without parameter sets, or a write under `query_only`"
     READABLE_BLOB = "`blobopen()` under `query_only`"
     NO_TRANSACTION = "`COMMIT` or `ROLLBACK` without a transaction"
     ATOMIC_FAILURE = "An error in `executescript()`, or in `executemany()` with autocommit"
-    EARLIER_READ = "A cursor that feeds the first `executemany()`"
     ENCLOSED_SAVEPOINT = "A savepoint that begins a transaction in SQLAlchemy or Django"
     LOCKED = "The write lock"
     CONFLICT = "An aborted transaction"

@@ -27,9 +27,10 @@ class Pair:
 
     def __init__(self, number, cluster, file, adapter, level):
         self.number, self.cluster, self.file = number, cluster, file
-        self.locks_at_first_statement = level in LOCKING_LEVELS and adapter != "django"
+        self.locks_at_first_statement = level in LOCKING_LEVELS and adapter == "sqlalchemy"
         self.checks_earlier_reads = level in ("SERIALIZABLE", "MANUAL")
         self.nested_block_locks = adapter == "django" and level != "MANUAL"
+        self.may_begin_early = adapter != "sqlite3" or level == "SERIALIZABLE"
         self.begin_locks = level in LOCKING_LEVELS
         self.forget_transaction()
 
@@ -149,7 +150,7 @@ class AdapterRun:
         has_level = pair.locks_at_first_statement or (pair.checks_earlier_reads and step.kind in WRITE_KINDS)
         if step.kind in ("commit", "rollback") and self._program.interface != "sqlite3":
             self._tally.accept(Accepted.ENCLOSED_SAVEPOINT)
-        elif has_level or has_with(step) or pair.may_hold_lock:
+        elif has_level or ((has_with(step) or pair.may_hold_lock) and pair.may_begin_early):
             self._tally.accept(Accepted.EARLY_BEGIN)
         else:
             raise Difference("in_transaction", step, True, False)

@@ -110,7 +110,7 @@ class Grammar:
             return Settings()
         if not self._has("levels"):
             return Settings(self._pick(None, "DEFERRED"), functions=tuple(functions))
-        level = self._pick(None, "DEFERRED", "IMMEDIATE", "SERIALIZABLE", "SERIALIZABLE", "SERIALIZABLE")
+        level = self._pick(None, "ALWAYS", "IMMEDIATE", "SERIALIZABLE", "SERIALIZABLE", "SERIALIZABLE")
         return Settings(level, self._pick("linearizable", "local", "bounded(1)"), tuple(functions))
 
     def steps(self):

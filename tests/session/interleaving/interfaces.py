@@ -146,17 +146,18 @@ class Product:
         if interface == "redirected":
             self.redirected.call("connect", number, str(self.directory / "app.db"), settings)
             return RedirectedClient(self.redirected, number)
-        given = {"isolation_level": settings.level, "consistency": settings.consistency, "busy_timeout_s": 0}
+        given = {"autocommit": False} if settings.level == "ALWAYS" else {"isolation_level": settings.level}
+        given |= {"consistency": settings.consistency, "busy_timeout_s": 0}
         if interface == "asyncio":
             loop = asyncio.Runner()
-            connection = Awaited(loop.run(_wait(dqlite_py.aconnect(self.url(database, number), **given))), loop)
+            connection = Awaited(loop.run(awaited(dqlite_py.aconnect(self.url(database, number), **given))), loop)
             return AsyncioClient(connection, settings.functions, loop)
         if interface == "embedded":
             return Client(self.node.connect(database, timeout_s=TIMEOUT_S, **given), settings.functions)
         return Client(dqlite_py.connect(self.url(database, number), **given), settings.functions)
 
 
-async def _wait(awaitable):
+async def awaited(awaitable):
     return await awaitable
 
 
@@ -174,7 +175,7 @@ class Awaited:
         if name == "executemany":  # a cursor for asyncio is no iterable
             arguments = (arguments[0], iter(list(arguments[1])))
         result = getattr(self._target, name)(*arguments, **keywords)
-        result = self._loop.run(_wait(result)) if inspect.isawaitable(result) else result
+        result = self._loop.run(awaited(result)) if inspect.isawaitable(result) else result
         return Awaited(result, self._loop) if name.startswith(("execute", "blobopen")) else result
 
     def __iter__(self):

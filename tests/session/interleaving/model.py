@@ -46,7 +46,7 @@ class ModelConnection:
 
     def __init__(self, path, settings, interface, tally):
         self.settings, self._interface, self._tally = settings, interface, tally
-        self._is_driver = interface in DRIVERS
+        self._is_driver, self._is_serializable = interface in DRIVERS, settings.level == "SERIALIZABLE"
         level = {"ALWAYS": None, "SERIALIZABLE": "DEFERRED"}.get(settings.level, settings.level)
         self.sqlite = open_file(path, isolation_level=level)
         self._client = Client(self.sqlite, settings.functions)
@@ -105,22 +105,12 @@ class ModelConnection:
             self.sqlite.execute("ROLLBACK")
 
     def begins_early(self, step, found):
-        """Return whether the driver's defaults begin a transaction for a step, unlike those of sqlite3."""
-        level = self.settings.level
-        if not self._is_driver or level is None or step.kind in ("begin", "savepoint", "script", "commit", "rollback"):
+        """Return whether SERIALIZABLE begins a transaction for a step, although sqlite3 would not."""
+        if not self._is_serializable or step.kind in ("begin", "savepoint", "script", "commit", "rollback"):
             return False
-        if level == "IMMEDIATE" and step.kind == "read" and not found.error:
-            return True
         if has_with(step) or step.kind == "blob":
             return not found.error or found.in_transaction
-        return level != "DEFERRED" and found.in_transaction
-
-    def as_repeated_in_a_replay(self, step):
-        """Return the part of a transaction's first step that belongs to the transaction."""
-        if not (self._is_driver and step.kind == "copy" and self.settings.level == "DEFERRED"):
-            return step
-        self._tally.accept(Accepted.EARLIER_READ)
-        return replace(step, kind="many", values=tuple(self.sqlite.execute(step.values[0])))
+        return found.in_transaction
 
     def run(self, step):
         """Run a step, and return the outcome that the product must have."""
@@ -132,14 +122,8 @@ class ModelConnection:
         outcome = self._failure_without_effect(step) or self._failure_to_open_blob(step) or self._run(step)
         if self._early and was_open:
             self._record_in_early_transaction(step, outcome)
-        is_locked = outcome.error == sqlite3.SQLITE_BUSY
-        if self._is_driver and is_locked and not was_open and self._has_no_parameter_sets(step):
-            self._tally.accept(Accepted.NO_BEGIN)  # only BEGIN IMMEDIATE has failed
-            self.sqlite.execute("BEGIN")
-            outcome = self._run(step)
-            self.roll_back()
-        if self._is_driver and self.in_transaction and not was_open and self._sends_nothing(step, outcome):
-            self._tally.accept(Accepted.NO_BEGIN)
+        if self._is_serializable and self.in_transaction and not was_open and self._sends_nothing(step, outcome):
+            self._tally.accept(Accepted.EARLY_BEGIN)
             self.roll_back()
         if self._interface != "redirected" and has_with(step) and not outcome.error:
             outcome.rowcount = self.counters()[0]  # sqlite3 does not recognize the write
@@ -195,6 +179,10 @@ class ModelConnection:
             if step.sql and not self.in_transaction and self._is_driver:
                 self._tally.accept(Accepted.NO_TRANSACTION)
                 return Outcome()
+            if self.settings.level == "ALWAYS" and not self.in_transaction and self._is_driver:
+                self._tally.accept(Accepted.NO_TRANSACTION)
+                self.sqlite.execute("BEGIN")
+                return Outcome()
             if is_emulated and not step.sql:
                 outcome = self._client.run(replace(step, sql=step.kind))
                 if not outcome.error:
@@ -218,10 +206,13 @@ class ModelConnection:
         """Try a step of which sqlite3 may keep a part. If it fails, undo it and return the error."""
         if self._interface == "redirected":
             return None
+        is_always = self.settings.level == "ALWAYS"
         if step.kind == "script":
-            if not self._is_driver or step.form == "transaction" or self._client.run(Step(0, "commit")).error:
+            if not self._is_driver or step.form == "transaction" or (is_always and self.in_transaction):
                 return None
-        elif self.in_transaction or self.settings.level is not None or step.kind not in ("many", "copy"):
+            if not is_always and self._client.run(Step(0, "commit")).error:
+                return None
+        elif self.in_transaction or self.settings.level not in (None, "ALWAYS") or step.kind not in ("many", "copy"):
             return None
         before = self.state()
         self.sqlite.execute("BEGIN")

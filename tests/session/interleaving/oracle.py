@@ -137,7 +137,7 @@ class Oracle:
         if step.kind in (*WRITE_KINDS, "savepoint") or step.form == "locking" or TEMPORARY_NAME.search(step.sql):
             return True
         level = model.settings.level if self._interface in DRIVERS else None
-        return level == "IMMEDIATE" or (level == "SERIALIZABLE" and step.kind == "begin")
+        return level == "SERIALIZABLE" and step.kind == "begin"
 
     def _pin_snapshot(self, model, transaction):
         may_move = not transaction.has_read or transaction.was_disrupted or transaction.may_hold_lock
@@ -203,7 +203,6 @@ class Oracle:
             self._tally.accept(Accepted.EARLY_BEGIN)
             self._begin(model, EARLY_BEGIN)
         was_open, total = model.in_transaction, model.counters()[1]
-        repeated = step if was_open or found.error else model.as_repeated_in_a_replay(step)
         expected = model.run(step)
         increase = expected.total_changes - total
         if found.error and expected.is_conflict:
@@ -216,7 +215,7 @@ class Oracle:
         if step.kind == "script" and model.settings.level != "ALWAYS" and self._interface != "hrana":
             transaction.history.clear()  # the script has committed them
             transaction.start_state, transaction.epoch, transaction.is_suspended = model.state(), self._epoch, False
-        transaction.history.append((repeated, found, increase))
+        transaction.history.append((step, found, increase))
         takes_lock = step.kind in WRITE_KINDS or step.form == "locking"
         transaction.holds_lock |= takes_lock and not found.error and found.rowcount != 0 and model.in_transaction
 

@@ -85,7 +85,7 @@ class DriverClient:
     def __init__(self, connect, program, route):
         self._route, self._calls = route, 0
         self._connection = connect(
-            autocommit=route in ("autocommit", "embedded"),
+            autocommit=route in ("autocommit", "embedded") or -1,
             pipelined=route == "pipelined",
             foreign_keys=program.foreign_keys,
             timeout_s=RETRY_TIMEOUT_S,
