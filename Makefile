@@ -52,7 +52,7 @@ help:
 	@echo "make packages       build a .deb and an .rpm that include Python; MACHINE as for dist"
 	@echo "make release        build the wheel, executables, packages, image, chart, checksums and bills of materials"
 	@echo "make venv           create .venv with all development tools"
-	@echo "make libraries      also install the third-party libraries that tests/libraries runs"
+	@echo "make libraries      also install the third-party libraries that tests/interop/libraries runs"
 	@echo "make clean          remove .venv, build output and caches"
 	@echo "tests/README.md lists the requirements and durations of the checks."
 
@@ -119,17 +119,17 @@ nightly: $(LONG)
 LOWEST := build/lowest
 LOWEST_EXTRAS := speed,s3,encryption,regexp,sqlalchemy,django,postgresql,mysql
 # Together, these tests use every dependency.
-LOWEST_TESTS ?= tests/api/test_json_messages.py tests/api/test_reflection.py \
-	tests/auth/test_jwt_tokens.py tests/auth/test_auth_changes.py \
+LOWEST_TESTS ?= tests/server/api/test_json_messages.py tests/server/api/test_reflection.py \
+	tests/etcd/auth/test_jwt_tokens.py tests/etcd/auth/test_auth_changes.py \
 	tests/backup/test_snapshot_file.py tests/backup/test_restore.py tests/backup/test_schedule.py \
 	$(wildcard tests/backup/test_encrypt*.py) tests/backup/test_s3.py \
-	tests/sql/changes/test_change_log.py tests/cli/test_commands_on_servers.py \
-	tests/config/test_config_file.py tests/cli/test_help.py tests/cli/test_manual.py tests/cli/test_shell.py \
+	tests/sql/service/changes/test_change_log.py tests/cli/test_commands_on_servers.py \
+	tests/lib/config/test_config_file.py tests/cli/test_help.py tests/cli/test_manual.py tests/cli/test_shell.py \
 	tests/client/test_sqlalchemy.py tests/cluster/test_cluster_certificates.py \
 	tests/django/test_transactions.py tests/cluster/test_enrollment.py \
-	tests/http/test_h1_defence.py tests/server/test_start_and_stop.py tests/metrics/test_metrics_text.py \
-	tests/api/sql_http/test_sql_over_http.py tests/sql/test_sql_service.py \
-	tests/system/test_tls_self_signed.py tests/transfer/test_kine_on_servers.py tests/vfs
+	tests/lib/http/test_h1_defence.py tests/server/test_start_and_stop.py tests/lib/metrics/test_metrics_text.py \
+	tests/server/api/sql_http/test_sql_over_http.py tests/sql/service/test_sql_service.py \
+	tests/lib/system/test_tls_self_signed.py tests/admin/transfer/test_kine_on_servers.py tests/vfs
 
 # The test tools are installed second, in the newest versions that need no upgrade of a dependency.
 lowest: $(RUNTIME)
@@ -150,7 +150,7 @@ mutants: $(DEV)
 	$(BIN)/python -m tests.mutants
 
 surface: $(DEV)
-	$(BIN)/python -m tests.surface
+	$(BIN)/python -m tests.interop.surface
 
 COVERAGE_RUN := $(BIN)/python -m coverage run
 # Server processes are not measured. The transcripts are left out because they may be absent.
@@ -184,38 +184,38 @@ sim: $(DEV)
 	$(BIN)/python -m tests.simulation --races --first=$(FIRST_SEED) --seeds=500 $(SIM)
 	$(BIN)/python -m tests.simulation.restored_disks $(FIRST_SEED) 50
 	$(BIN)/python -m tests.simulation.sick_machines --first=$(FIRST_SEED) --seeds=50
-	$(BIN)/python -m tests.operators --first=$(FIRST_SEED)
+	$(BIN)/python -m tests.scenarios.operators --first=$(FIRST_SEED)
 
 alchemy: $(DEV)
-	$(BIN)/python -m tests.alchemy --members 3 -rs
-	$(BIN)/python -m tests.alchemy --members 3 -rs --asyncio
+	$(BIN)/python -m tests.interop.alchemy --members 3 -rs
+	$(BIN)/python -m tests.interop.alchemy --members 3 -rs --asyncio
 
 django: $(DEV)
 	$(BIN)/python -m tests.django
 
 # The first run builds kube-apiserver and the other components.
 kubernetes: $(DEV)
-	$(BIN)/python -m tests.kubernetes $(KUBERNETES)
+	$(BIN)/python -m tests.interop.kubernetes $(KUBERNETES)
 
 # The first run builds k3s. A missing requirement is a failure.
 k3s: $(DEV)
-	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/install/test_real_k3s*.py $(K3S)
+	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/admin/installer/test_real_k3s*.py $(K3S)
 
 conformance: $(DEV)
-	$(BIN)/python -m tests.kubernetes.conformance $(CONFORMANCE)
+	$(BIN)/python -m tests.interop.kubernetes.conformance $(CONFORMANCE)
 
 # The first run builds etcd and the suites. A missing requirement is a failure.
 outside: $(DEV)
-	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/outside/test_*.py $(OUTSIDE)
+	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/interop/outside/test_*.py $(OUTSIDE)
 
 machines: $(DEV)
-	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/machines/test_*.py $(MACHINE_TESTS)
+	$(BIN)/python -m pytest --long --allowed-skips=/dev/null -s -o faulthandler_timeout=0 tests/scenarios/machines/test_*.py $(MACHINE_TESTS)
 
 soak: $(DEV)
-	$(BIN)/python -m tests.kubernetes.soak $(SOAK)
+	$(BIN)/python -m tests.interop.kubernetes.soak $(SOAK)
 
 diff: $(DEV)
-	$(BIN)/python -m tests.differential $(DIFF)
+	$(BIN)/python -m tests.interop.differential $(DIFF)
 
 jepsen: $(JEPSEN)
 	$(BIN)/python -m jepsen matrix --core --aged --seconds $(SECONDS_A_CELL) --report $(MATRIX)

@@ -17,7 +17,7 @@ from typing import Final
 import apsw
 
 from bench.growth import KEYS_PER_TXN, VALUE_BYTES, key
-from dqlite_py.kv import bulk_encoding, store
+from dqlite_py.etcd.kv import bulk_encoding, store
 
 ROUNDS: Final = 5
 BATCH_ROWS: Final = 512

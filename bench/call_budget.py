@@ -20,9 +20,9 @@ MAX_RISE: Final = 0.05
 _ROUND_REQUESTS: Final = 5
 _MAX_ROUNDS: Final = 30
 _LAYERS: Final = {
-    "front end": ("api", "auth", "client", "http", "session"),
-    "service": ("kv", "lease", "sql", "sqltext", "user_sql", "watch"),
-    "storage": ("sqlite", "vfs"),
+    "front end": ("server/api", "etcd/auth", "client", "lib/http", "sql/session"),
+    "service": ("etcd", "sql", "lib/sqltext"),
+    "storage": ("replica/sqlite", "vfs"),
 }
 _LAYER_BY_PACKAGE: Final = {package: layer for layer, packages in _LAYERS.items() for package in packages}
 _OTHER_LAYER: Final = "replication"  # with the event loop's primitives, threads and sockets
@@ -41,7 +41,8 @@ def figures_of(traces: Sequence[CallTrace], choose: Callable[[Iterable[int]], in
         statements=choose(trace.statements for trace in traces), handoffs=choose(trace.handoffs for trace in traces)
     )
     for file, function in set().union(*calls):
-        layer = _LAYER_BY_PACKAGE.get(file.partition("/")[0], _OTHER_LAYER)
+        top, _, below = file.partition("/")
+        layer = _LAYER_BY_PACKAGE.get(f"{top}/{below.partition('/')[0]}") or _LAYER_BY_PACKAGE.get(top, _OTHER_LAYER)
         figures[layer] += choose(counts[file, function] for counts in calls)
     return figures
 

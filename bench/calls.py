@@ -27,7 +27,7 @@ import apsw
 
 import dqlite_py
 from bench.batch_client import BatchClient
-from dqlite_py.auth.state import SQL_KEY_PREFIX
+from dqlite_py.etcd.auth.state import SQL_KEY_PREFIX
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as sql

@@ -17,19 +17,19 @@ from threading import Thread
 from typing import Any, NamedTuple
 from unittest import mock
 
-from dqlite_py.api.sql_http import handler
-from dqlite_py.auth.state import Caller
 from dqlite_py.cli.main import main
-from dqlite_py.http.h1 import Http1Protocol
-from dqlite_py.http.h2_protocol import H2Protocol
-from dqlite_py.kv import bulk_encoding, compactor, service, validation
-from dqlite_py.kv.row_cache import EncodedRowCache
-from dqlite_py.kv.service import KvService
+from dqlite_py.etcd.auth.state import Caller
+from dqlite_py.etcd.kv import bulk_encoding, compactor, service, validation
+from dqlite_py.etcd.kv.row_cache import EncodedRowCache
+from dqlite_py.etcd.kv.service import KvService
+from dqlite_py.etcd.watch import history
+from dqlite_py.lib.http.h1 import Http1Protocol
+from dqlite_py.lib.http.h2_protocol import H2Protocol
+from dqlite_py.lib.sqltext import inserts
 from dqlite_py.pb import kv_pb2, rpc_pb2
-from dqlite_py.session.queries import QueryRunner
-from dqlite_py.sql.inline_query import InlineQueryRunner
-from dqlite_py.sqltext import inserts
-from dqlite_py.watch import history
+from dqlite_py.server.api.sql_http import handler
+from dqlite_py.sql.service.inline_query import InlineQueryRunner
+from dqlite_py.sql.session.queries import QueryRunner
 
 
 class Patch(NamedTuple):

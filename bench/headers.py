@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 import hpack
 
 from bench.wire import header_block
-from dqlite_py.http.h2.hpack import HeaderDecoder
+from dqlite_py.lib.http.h2.hpack import HeaderDecoder
 
 BLOCKS = 5000
 ROUNDS = 7

@@ -18,7 +18,7 @@ from typing import Final
 from bench.failures import Violation
 from bench.key_restore import load_namespace, namespace_objects
 from bench.measure import PROGRAM, wait_for_peak_mib
-from dqlite_py.kubernetes import SYSTEM_NAMESPACE_KEY, encode_object, key_of
+from dqlite_py.etcd.kubernetes import SYSTEM_NAMESPACE_KEY, encode_object, key_of
 from dqlite_py.pb import kubernetes_pb2 as pb
 from harness.etcd_client import EtcdClient
 from harness.processes import Cluster

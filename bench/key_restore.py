@@ -19,7 +19,7 @@ from typing import Final
 
 from bench.failures import Violation
 from bench.measure import PROGRAM, STEP_TIMEOUT_S, cpu_s, wait_for_peak_mib
-from dqlite_py.kubernetes import encode_object, key_of, plural
+from dqlite_py.etcd.kubernetes import encode_object, key_of, plural
 from dqlite_py.pb import kubernetes_pb2 as pb
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import EtcdClient, prefix_end

@@ -81,8 +81,7 @@ class StackFrame:
         """The package that the function belongs to, either of the product or of a dependency."""
         if PRODUCT in self.file:
             parts = self.file.rpartition(PRODUCT)[2].split("/")
-            depth = 2 if parts[0] == "http" and len(parts) > 2 else 1
-            return PRODUCT + "/".join(parts[:depth]).removesuffix(".py")
+            return PRODUCT + "/".join(parts[:-1] or parts).removesuffix(".py")
         return self.file.split("/")[0].removesuffix(".py").strip("<>")
 
     def __str__(self) -> str:

@@ -26,7 +26,8 @@ from bench.failures import CannotMeasure
 from bench.kubernetes_day import KubernetesKeyspace, checksums_in
 from bench.measure import PROGRAM, STEP_TIMEOUT_S, wait_for_peak_mib
 from bench.report import Result
-from dqlite_py.backup import encryption, snapshot_file
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.storage import encryption
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.etcd_client import EtcdClient

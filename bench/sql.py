@@ -38,10 +38,10 @@ from bench.scenarios import FAILURES
 from dqlite_py.client import sockets
 from dqlite_py.client.connection import open_connection
 from dqlite_py.client.grpc_transport import GrpcTransport
-from dqlite_py.http.h2 import frames
-from dqlite_py.session.failover import FailoverClient
-from dqlite_py.session.session import Session
-from dqlite_py.session.settings import Settings
+from dqlite_py.lib.http.h2 import frames
+from dqlite_py.sql.session.failover import FailoverClient
+from dqlite_py.sql.session.session import Session
+from dqlite_py.sql.session.settings import Settings
 from harness.processes import Cluster, ServerProcess, addresses, eventually
 from harness.products import TOKEN, Address, Dqlite, Options
 

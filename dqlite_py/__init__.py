@@ -1,7 +1,7 @@
 """A Raft-replicated SQLite that serves the etcd v3 API, and SQL to applications.
 
 ``dqlite_py.connect`` and the other PEP 249 names come from ``dqlite_py.client``. ``Node`` comes
-from ``dqlite_py.embedded``, and ``redirect`` from ``dqlite_py.redirection``. All of them are imported
+from ``dqlite_py.server.embedded``, and ``redirect`` from ``dqlite_py.client.redirection``. All of them are imported
 on first access, because every server imports this package and none needs the driver.
 """
 
@@ -28,8 +28,8 @@ if sys.platform == "linux":  # elsewhere only the driver works, and `import *` m
 
 if TYPE_CHECKING:
     from dqlite_py.client import *  # noqa: F403
-    from dqlite_py.embedded import Node as Node
-    from dqlite_py.redirection import redirect as redirect
+    from dqlite_py.client.redirection import redirect as redirect
+    from dqlite_py.server.embedded import Node as Node
 
     __version__: str
 else:
@@ -43,9 +43,9 @@ else:
         if name == "__all__":
             return [*_STATIC_NAMES, *filter(_is_constant, dir(import_module("sqlite3")))]
         if name == "Node":
-            return import_module("dqlite_py.embedded").Node
+            return import_module("dqlite_py.server.embedded").Node
         if name == "redirect":
-            return import_module("dqlite_py.redirection").redirect
+            return import_module("dqlite_py.client.redirection").redirect
         if name == "dbapi2":
             return import_module("dqlite_py.client")
         if name == "version_info" or _is_constant(name):  # Python 3.14 has no version_info

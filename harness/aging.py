@@ -23,10 +23,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from dqlite_py.journal import manifest
+from dqlite_py.lib.system.disk import OsDisk
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as sql
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.replica.journal import manifest
 from harness import disks, toolchains
 from harness.etcd_client import RpcFailed
 from harness.ledger import ResourceLedger

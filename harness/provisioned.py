@@ -15,7 +15,7 @@ from pathlib import Path
 
 import grpc
 
-from dqlite_py.cli import provision
+from dqlite_py.admin.installer import provision
 from dqlite_py.cli.main import main
 from dqlite_py.cluster.ca_rotation import ROTATION_STEPS
 from dqlite_py.cluster.signing import derived_ca

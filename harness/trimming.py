@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dqlite_py.journal import manifest
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.replica.journal import manifest
 from harness.processes import ServerProcess, eventually
 
 

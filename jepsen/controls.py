@@ -73,8 +73,8 @@ def _acknowledge_before_commit() -> None:
 
 
 def _unsynced_log() -> None:
-    from dqlite_py.journal.log_writer import LogWriter
-    from dqlite_py.system.disk import OsFile
+    from dqlite_py.lib.system.disk import OsFile
+    from dqlite_py.replica.journal.log_writer import LogWriter
 
     state = threading.local()
     append, begin_segment, sync = LogWriter._append, LogWriter._begin_segment, OsFile.fdatasync
@@ -102,7 +102,7 @@ def _unsynced_log() -> None:
 
 
 def _reordered_watch() -> None:
-    from dqlite_py.watch.stream import WatchOutbox
+    from dqlite_py.etcd.watch.stream import WatchOutbox
 
     try_put = WatchOutbox.try_put
     delayed: dict[int, list[bytes]] = {}
@@ -121,7 +121,7 @@ def _reordered_watch() -> None:
 
 
 def _late_lease_expiry() -> None:
-    from dqlite_py.lease.lessor import Lessor
+    from dqlite_py.etcd.lease.lessor import Lessor
 
     take_expired = Lessor.take_expired
 
@@ -149,7 +149,7 @@ def _double_apply() -> None:
 
 
 def _grant_every_lock() -> None:
-    from dqlite_py.concurrency.locks import LockContender, LockWaitQueue
+    from dqlite_py.etcd.concurrency.locks import LockContender, LockWaitQueue
 
     async def skip_waiting(self: object, client: object, contender: LockContender) -> Any:
         return contender.header
@@ -158,7 +158,7 @@ def _grant_every_lock() -> None:
 
 
 def _late_revocation() -> None:
-    from dqlite_py.auth.cache import AuthCache
+    from dqlite_py.etcd.auth.cache import AuthCache
 
     on_applied = AuthCache.on_applied
 
@@ -180,14 +180,14 @@ def _skip_client_certificates() -> None:
 
 
 def _forgotten_keys() -> None:
-    from dqlite_py.sql import idempotency
+    from dqlite_py.sql.service import idempotency
 
     _patch(idempotency, idempotency.find_record, lambda *_, **__: None)
     _patch(idempotency, idempotency.store_record, lambda *_, **__: None)
 
 
 def _ignored_version() -> None:
-    from dqlite_py.sql.machine import SqlMachine
+    from dqlite_py.sql.service.machine import SqlMachine
 
     execute = SqlMachine.execute
 
@@ -200,7 +200,7 @@ def _ignored_version() -> None:
 
 
 def _unguarded_reads() -> None:
-    from dqlite_py.sql.conflicts import TableWriteHistory
+    from dqlite_py.sql.service.conflicts import TableWriteHistory
 
     _patch(TableWriteHistory, TableWriteHistory.are_reads_current, lambda *_: True)
 
@@ -215,13 +215,13 @@ def _stale_refusals() -> None:
 
 
 def _stale_feeds() -> None:
-    from dqlite_py.sql.feed import FeedReader
+    from dqlite_py.sql.service.feed import FeedReader
 
     _patch(FeedReader, FeedReader.wait_linearizable, lambda _: asyncio.sleep(0.01))
 
 
 def _early_snapshot() -> None:
-    from dqlite_py.backup import saver
+    from dqlite_py.backup.tasks import saver
 
     origin = saver.SnapshotOrigin
 
@@ -233,7 +233,7 @@ def _early_snapshot() -> None:
 
 def _forgetful_reset() -> None:
     from dqlite_py.cluster import reset
-    from dqlite_py.journal.log_writer import AppendBatch, LogWriter
+    from dqlite_py.replica.journal.log_writer import AppendBatch, LogWriter
 
     remove_others, validate = reset._remove_others, LogWriter._validate_append
 
@@ -255,7 +255,7 @@ def _forgetful_reset() -> None:
 
 
 def _archive_times() -> None:
-    from dqlite_py.backup.segment_builder import SegmentBuilder
+    from dqlite_py.backup.formats.segment_builder import SegmentBuilder
 
     def advance_to_now(self: SegmentBuilder, _entry: object) -> None:
         self._advance(time.time(), False)
@@ -273,10 +273,10 @@ def _own_clock() -> None:
 
 
 def _former_timeline() -> None:
-    from dqlite_py.backup import rewind
-    from dqlite_py.backup.inventory import BackupInventory, Timeline
-    from dqlite_py.backup.targets import RecoveryPoint
-    from dqlite_py.backup.timeline_reader import TimelineReader
+    from dqlite_py.backup.formats.inventory import BackupInventory, Timeline
+    from dqlite_py.backup.restore import rewind
+    from dqlite_py.backup.restore.targets import RecoveryPoint
+    from dqlite_py.backup.restore.timeline_reader import TimelineReader
 
     point_at_time = rewind.point_at_time
 
@@ -312,7 +312,7 @@ def _small_parts() -> None:
 
 
 def _torn_transactions() -> None:
-    from dqlite_py.sqlite.database import Database
+    from dqlite_py.replica.sqlite.database import Database
 
     def commit_each_part(self: Database, batch: Any) -> None:
         self._inject(batch, is_last=True)

@@ -25,7 +25,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # each module anyway, so automatic ones may be rare. The young generations keep their thresholds.
 gc.set_threshold(*gc.get_threshold()[:2], 500)
 
-from dqlite_py.system.log_fields import InlineFieldsHandler  # noqa: E402
+from dqlite_py.lib.system.log_fields import InlineFieldsHandler  # noqa: E402
 from tests.kit import left_open, requirements  # noqa: E402
 
 pytest_plugins = ("tests.run.levels", "tests.run.sampling", "tests.run.events", "tests.kit.shared_cluster")
@@ -64,8 +64,8 @@ def relaxed_query_timers(monkeypatch: pytest.MonkeyPatch) -> None:
 
     This affects the members in this process. An endless query on an embedded member is not stopped.
     """
-    monkeypatch.setattr("dqlite_py.sql.unary_query.MAX_SHORT_CPU_S", 1.0)
-    monkeypatch.setattr("dqlite_py.sqlite.readers.MAX_SINGLE_STATEMENT_S", math.inf)
+    monkeypatch.setattr("dqlite_py.sql.service.unary_query.MAX_SHORT_CPU_S", 1.0)
+    monkeypatch.setattr("dqlite_py.replica.sqlite.readers.MAX_SINGLE_STATEMENT_S", math.inf)
 
 
 @pytest.fixture(autouse=True)

@@ -7,9 +7,9 @@ import re
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.api import error_codes
-from dqlite_py.backup import storage
-from dqlite_py.transfer import keyspace
+from dqlite_py.admin.transfer import keyspace
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.server.api import error_codes
 
 MODULES_THAT_ADD_ERRORS = (error_codes, storage, keyspace)
 CLASSES = [cls for cls in errors.DqliteError.registry.values() if cls.__module__.startswith("dqlite_py.")]

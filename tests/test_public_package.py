@@ -48,7 +48,7 @@ async def main() -> None:
 """
 NODE_PROGRAM = 'assert_type(dqlite_py.Node("data").connect("app"), Connection)\n'
 # To save time, the quick run does not follow imports from the driver into the server.
-DRIVER_ONLY = "[mypy-dqlite_py.embedded.*]\nfollow_imports = skip\n"
+DRIVER_ONLY = "[mypy-dqlite_py.server.embedded.*]\nfollow_imports = skip\n"
 HOME_ASSISTANT = "homeassistant==2025.4.4"
 
 

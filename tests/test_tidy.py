@@ -19,8 +19,8 @@ ROOT = Path(__file__).resolve().parent.parent
 FUNCTION_MAX_LINES = 50
 BANNED_NAMES = {"utils", "util", "helpers", "helper", "manager", "common", "base", "misc"}
 NAMED_BY_OTHERS = {"dqlite_py/django/base.py"}  # where Django looks for a backend
-SELF_EVIDENT = {"cli", "config", "loop", "metrics", "pb", "sqltext", "system"}
-DESIGNED_WITH_THEIR_GROUP = {"concurrency", "embedded", "kubernetes", "lease", "proxy", "transfer", "watch"}
+SELF_EVIDENT = {"cli", "lib", "pb"}
+MAX_DIRECTORIES = {"dqlite_py": 15, "tests": 24}
 TEXT_SUFFIXES = {".py", ".pyi", ".md", ".toml", ".proto", ".txt", ".sh", ".json", ""}
 # Spelt in pieces so that this file does not find itself.
 MACHINE_PATHS = tuple("/" + name + "/" for name in ("work", "root", "home", "Users"))
@@ -109,7 +109,13 @@ def test_no_path_of_the_developers_machine_is_written_down() -> None:
 def test_a_package_says_its_design() -> None:
     packages = {path.parent.name for path in (ROOT / "dqlite_py").glob("*/__init__.py")}
     designed = {path.parent.name for path in (ROOT / "dqlite_py").glob("*/DESIGN.md")}
-    assert packages - designed == SELF_EVIDENT | DESIGNED_WITH_THEIR_GROUP
+    assert packages - designed == SELF_EVIDENT
+
+
+@pytest.mark.parametrize("top", MAX_DIRECTORIES)
+def test_the_top_level_stays_small(top: str) -> None:
+    directories = [path for path in (ROOT / top).iterdir() if path.is_dir() and any(path.glob("*.*[!c]"))]
+    assert len(directories) <= MAX_DIRECTORIES[top]
 
 
 def _is_lazy(node: ast.stmt) -> bool:

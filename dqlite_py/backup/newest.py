@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from dqlite_py.backup import claims, snapshot_names, storage
-from dqlite_py.backup.inventory import BackupInventory, Timeline
-from dqlite_py.backup.lineage import Lineage, with_automatic_descendants
-from dqlite_py.backup.rewind import require_no_hidden_cluster, require_only_damage
-from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.backup.targets import format_timelines, supersedes
+from dqlite_py.backup.formats import snapshot_names
+from dqlite_py.backup.formats.inventory import BackupInventory, Timeline
+from dqlite_py.backup.restore.lineage import Lineage, with_automatic_descendants
+from dqlite_py.backup.restore.rewind import require_no_hidden_cluster, require_only_damage
+from dqlite_py.backup.restore.targets import format_timelines, supersedes
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.files import SnapshotRefused
+from dqlite_py.backup.tasks import claims
 
 
 class TimelineCopy(NamedTuple):

@@ -21,13 +21,25 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final
 
-from dqlite_py.backup import history, restore, rollback, s3, scratch, snapshot_file
-from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeRecipients
-from dqlite_py.backup.saver import sources_from_database_copies
-from dqlite_py.backup.snapshot_file import SnapshotManifest, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.formats import history, scratch, snapshot_file
+from dqlite_py.backup.formats.snapshot_file import SnapshotManifest, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.restore import new_cluster as restore
+from dqlite_py.backup.restore import rollback
+from dqlite_py.backup.storage import s3
+from dqlite_py.backup.storage.encryption import NO_RECIPIENTS, AgeRecipients
+from dqlite_py.backup.tasks.saver import sources_from_database_copies
 from dqlite_py.cluster import ids, reset
 from dqlite_py.errors import CopyRefused, CorruptFile, DataDirInUse
-from dqlite_py.journal.datadir import (
+from dqlite_py.etcd.kv.machine import EtcdStateMachine
+from dqlite_py.lib.seams import Stream
+from dqlite_py.lib.system.clock import SystemClock
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.lib.system.threads import ThreadWorkerFactory
+from dqlite_py.raft import EntryKind
+from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
+from dqlite_py.replica.copy.export import AllDatabasesCopy
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.journal.datadir import (
     DATABASES_DIRECTORY,
     IDENTITY_FILE,
     LOCK_FILE,
@@ -38,20 +50,11 @@ from dqlite_py.journal.datadir import (
     ROLLBACK_FILE,
     DataDir,
 )
-from dqlite_py.journal.log_writer import LogStorageLimits
-from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.journal.recovery import SPARE_SUFFIX
-from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.raft import EntryKind
-from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
-from dqlite_py.replica.copy.export import AllDatabasesCopy
-from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.journal.log_writer import LogStorageLimits
+from dqlite_py.replica.journal.raft_storage import RaftStorage
+from dqlite_py.replica.journal.recovery import SPARE_SUFFIX
 from dqlite_py.replica.replica import Replica
-from dqlite_py.seams import Stream
-from dqlite_py.sql.machine import SqlMachine
-from dqlite_py.system.clock import SystemClock
-from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.threads import ThreadWorkerFactory
+from dqlite_py.sql.service.machine import SqlMachine
 
 log = logging.getLogger(__name__)
 

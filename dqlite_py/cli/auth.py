@@ -9,22 +9,22 @@ from collections.abc import Sequence
 
 import click
 
-from dqlite_py.auth.state import READWRITE, ROOT_NAME, SQL_KEY_PREFIX
-from dqlite_py.cli.endpoints import (
+from dqlite_py.admin.installer.arguments import INSTANCE_VARIABLE
+from dqlite_py.admin.remote.endpoints import (
     CallRefused,
     ClientTlsOptions,
     connection_and_output_options,
     connection_options,
     parse_endpoints,
 )
-from dqlite_py.cli.installer.arguments import INSTANCE_VARIABLE
+from dqlite_py.admin.remote.rpc import ServerCallFailed, ServerConnection, fetch_members
 from dqlite_py.cli.output import print_table
-from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, fetch_members
 from dqlite_py.cli.suggestions import SuggestingGroup
+from dqlite_py.etcd.auth.state import READWRITE, ROOT_NAME, SQL_KEY_PREFIX
+from dqlite_py.lib.system.escaping import printable
+from dqlite_py.lib.system.tls import der, pem
 from dqlite_py.pb import admin_pb2, auth_pb2, sql_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.system.escaping import printable
-from dqlite_py.system.tls import der, pem
 
 
 class AuthenticationDisabled(CallRefused):

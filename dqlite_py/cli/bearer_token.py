@@ -8,14 +8,14 @@ from typing import Any
 
 import click
 
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
+from dqlite_py.admin.remote.rpc import ServerConnection, call_first_available, call_once, fetch_members
 from dqlite_py.cli.auth import require_enforced_permissions
-from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
 from dqlite_py.cli.output import print_rows
-from dqlite_py.cli.rpc import ServerConnection, call_first_available, call_once, fetch_members
 from dqlite_py.cli.suggestions import SuggestingGroup
-from dqlite_py.config.parsing import parse_unsigned_duration_s
+from dqlite_py.lib.config.parsing import parse_unsigned_duration_s
 from dqlite_py.pb import bearer_pb2 as pb
-from dqlite_py.status.formatting import format_timestamp
+from dqlite_py.server.status.formatting import format_timestamp
 
 MAX_TTL_S = 2**32 - 1
 

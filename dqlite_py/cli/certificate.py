@@ -12,11 +12,10 @@ from typing import Any, Final, TypeVar
 import click
 from cryptography import x509
 
-from dqlite_py.auth.state import ROOT_NAME
+from dqlite_py.admin.remote.endpoints import CallRefused, ClientTlsOptions, parse_endpoints
+from dqlite_py.admin.remote.rpc import ServerCallFailed, ServerConnection, call_first_available
 from dqlite_py.cli.auth import require_enforced_permissions
-from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, parse_endpoints
 from dqlite_py.cli.output import print_rows
-from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, call_first_available
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.cluster import ca_rotation, ca_status, enrollment, signing
 from dqlite_py.cluster.ca_names import CA_FILE, CA_KEY_FILES, CERTIFICATES_PENDING_FILE, CLIENT_PAIR, PEER_PAIR
@@ -26,12 +25,13 @@ from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.enrollment import EnrollmentFailed
 from dqlite_py.cluster.token_rotation import load_current_token
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
-from dqlite_py.journal.datadir import WITNESS_FILE
+from dqlite_py.etcd.auth.state import ROOT_NAME
+from dqlite_py.lib.config import Endpoint
+from dqlite_py.lib.system.escaping import printable
+from dqlite_py.lib.system.tls.self_signed import key_pem, replace_files
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.system.escaping import printable
-from dqlite_py.system.tls.self_signed import key_pem, replace_files
+from dqlite_py.replica.journal.datadir import WITNESS_FILE
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -15,8 +15,8 @@ import click
 
 from dqlite_py.cli.startup import relaxed_gc
 from dqlite_py.cli.suggestions import SuggestingGroup
-from dqlite_py.system.escaping import escape_controls
-from dqlite_py.system.secret_arguments import mask_passwords
+from dqlite_py.lib.system.escaping import escape_controls
+from dqlite_py.lib.system.secret_arguments import mask_passwords
 
 # Each subcommand's location and summary, under its heading in ``--help``. Subcommands are imported
 # on use, so that a server does not load tables and progress bars.

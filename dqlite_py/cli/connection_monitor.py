@@ -14,12 +14,12 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.diagnosis import FailureDiagnosis, diagnose_connection
-from dqlite_py.cli.endpoints import CallRefused, ServerTarget
-from dqlite_py.cli.rpc import ServerCallFailed
+from dqlite_py.admin.remote.diagnosis import FailureDiagnosis, diagnose_connection
+from dqlite_py.admin.remote.endpoints import CallRefused, ServerTarget
+from dqlite_py.admin.remote.rpc import ServerCallFailed
 from dqlite_py.client import Error, OutcomeUnknown, TransactionLost
-from dqlite_py.session.failover import FailoverClient
-from dqlite_py.status.formatting import NO_RESPONSE_REASON
+from dqlite_py.server.status.formatting import NO_RESPONSE_REASON
+from dqlite_py.sql.session.failover import FailoverClient
 
 NOTICE_DELAY_S: Final = 1.0  # before "still trying" is printed
 PROBE_INTERVAL_S: Final = 0.2

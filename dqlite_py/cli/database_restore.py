@@ -9,28 +9,33 @@ from typing import Final, NamedTuple
 
 import click
 
-from dqlite_py.backup import scratch
-from dqlite_py.backup.snapshot_file import ManifestDatabaseEntry, SnapshotFileReader, SnapshotRefused, open_immutable
-from dqlite_py.cli.connection_monitor import abort_if_cannot_connect
-from dqlite_py.cli.diagnosis import explain_driver_error
-from dqlite_py.cli.endpoints import (
+from dqlite_py.admin.progress import progress_bar
+from dqlite_py.admin.remote.diagnosis import explain_driver_error
+from dqlite_py.admin.remote.endpoints import (
     CallRefused,
     ServerTarget,
     driver_settings,
 )
-from dqlite_py.cli.progress import progress_bar
-from dqlite_py.cli.rpc import call_first_available
+from dqlite_py.admin.remote.rpc import call_first_available
+from dqlite_py.backup.formats import scratch
+from dqlite_py.backup.formats.snapshot_file import (
+    ManifestDatabaseEntry,
+    SnapshotFileReader,
+    SnapshotRefused,
+    open_immutable,
+)
+from dqlite_py.cli.connection_monitor import abort_if_cannot_connect
 from dqlite_py.cli.snapshot_options import (
     warn,
 )
 from dqlite_py.client import Connection, Error
 from dqlite_py.client.network import open_session
+from dqlite_py.lib.system.escaping import printable
 from dqlite_py.pb import webhook_pb2
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
-from dqlite_py.session import admin
-from dqlite_py.session.transport import run_blocking
-from dqlite_py.system.escaping import printable
-from dqlite_py.user_sql import change_log
+from dqlite_py.sql.engine import change_log
+from dqlite_py.sql.session import admin
+from dqlite_py.sql.session.transport import run_blocking
 
 CONNECT_TIMEOUT_S: Final = 10.0
 _SERVER_TABLES_BYTES: Final = 64 << 10  # the most that the server adds to a newly restored file

@@ -10,10 +10,10 @@ import os
 import sys
 from collections.abc import Sequence
 
-from dqlite_py.cli.failures import EXIT_FAILURE, print_error, report_failure
 from dqlite_py.cli.startup import COMPLETION_ENV_VARIABLE, relaxed_gc
 from dqlite_py.errors import DqliteError
-from dqlite_py.system.secret_arguments import hide_secrets_from_process_list
+from dqlite_py.lib.system.secret_arguments import hide_secrets_from_process_list
+from dqlite_py.server.failures import EXIT_FAILURE, print_error, report_failure
 
 STDOUT = 1
 OUTPUT_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EIO}
@@ -27,7 +27,7 @@ def parse_server_flags(words: Sequence[str]) -> dict[str, str] | None:
     """
     if words[:1] != ["server"] or COMPLETION_ENV_VARIABLE in os.environ:
         return None
-    from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags, values
+    from dqlite_py.lib.go_flags import WrongFlag, as_options, commands_flags, values
 
     try:
         return values(as_options(words[1:], commands_flags()))

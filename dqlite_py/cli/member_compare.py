@@ -6,13 +6,18 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, connection_and_output_options, parse_endpoints
+from dqlite_py.admin.remote.endpoints import (
+    CallRefused,
+    ClientTlsOptions,
+    connection_and_output_options,
+    parse_endpoints,
+)
+from dqlite_py.admin.remote.rpc import ServerConnection
+from dqlite_py.admin.remote.survey import survey_voters
 from dqlite_py.cli.output import print_rows
-from dqlite_py.cli.rpc import ServerConnection
 from dqlite_py.cli.suggestions import SuggestingCommand
-from dqlite_py.cli.survey import survey_voters
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.status.findings import RECOVERY_PAGE, member_name
+from dqlite_py.server.status.findings import RECOVERY_PAGE, member_name
 
 HASH_TIMEOUT_S: Final = 600.0
 LIST_ALARMS: Final = rpc.AlarmRequest(action=rpc.AlarmRequest.GET, alarm=rpc.CORRUPT)

@@ -8,23 +8,23 @@ from typing import Any
 
 import click
 
-from dqlite_py.cli.diagnosis import RUN_STATUS_ADVICE
-from dqlite_py.cli.endpoints import (
+from dqlite_py.admin.remote.diagnosis import RUN_STATUS_ADVICE
+from dqlite_py.admin.remote.endpoints import (
     CallRefused,
     ClientTlsOptions,
     ServerTarget,
     connection_and_output_options,
     parse_endpoints,
 )
+from dqlite_py.admin.remote.rpc import UnknownMember, call_on_new_connection, fetch_members, find_member, names_member
+from dqlite_py.admin.remote.survey import membership_role, survey_cluster
 from dqlite_py.cli.member_compare import compare_command
 from dqlite_py.cli.output import print_rows, print_table
-from dqlite_py.cli.rpc import UnknownMember, call_on_new_connection, fetch_members, find_member, names_member
 from dqlite_py.cli.suggestions import SuggestingGroup
-from dqlite_py.cli.survey import membership_role, survey_cluster
-from dqlite_py.config.settings import DEFAULT_LEADER_PRIORITY
+from dqlite_py.lib.config.settings import DEFAULT_LEADER_PRIORITY
+from dqlite_py.lib.system.escaping import printable
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.status.findings import ClusterView, ServerReport, max_commit_index, member_name
-from dqlite_py.system.escaping import printable
+from dqlite_py.server.status.findings import ClusterView, ServerReport, max_commit_index, member_name
 
 WRAP_COLUMNS = 80
 MAX_WORD_COLUMNS = 74  # on an indented line that ends with a backslash

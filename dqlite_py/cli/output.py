@@ -11,7 +11,7 @@ from typing import Any, Final
 import click
 from wcwidth import wcswidth
 
-from dqlite_py.system.escaping import printable
+from dqlite_py.lib.system.escaping import printable
 
 COLUMN_GAP: Final = 2  # in spaces
 WRAPPED_INDENT: Final = 2  # of a column that is moved below its row

@@ -18,24 +18,24 @@ from contextlib import nullcontext
 from types import FunctionType
 from typing import Any
 
-from dqlite_py.cli.failures import describe_failure, log_task_failure
-from dqlite_py.cli.logs import STDERR, flush_logs, reopen_logs, set_up_logging
-from dqlite_py.config import ServerConfig, load, parsing
-from dqlite_py.config.sources import find_config_file
 from dqlite_py.errors import DqliteError, Fatal, InvalidSetting, InvariantBroken, StartRefused
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.loop.throttle import TENANT_THROTTLE
+from dqlite_py.lib.config import ServerConfig, load, parsing
+from dqlite_py.lib.config.sources import find_config_file
+from dqlite_py.lib.loop.throttle import TENANT_THROTTLE
+from dqlite_py.lib.system import memory, open_files
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.lib.system.event_loop import new_event_loop
+from dqlite_py.lib.system.notify import SystemdNotifier
+from dqlite_py.lib.system.ownership import as_owner_of
+from dqlite_py.replica.journal.datadir import DataDir
 from dqlite_py.server.backup_checks import probe_destinations, require_valid_backup_settings
+from dqlite_py.server.failures import describe_failure, log_task_failure
 from dqlite_py.server.final_backup import FinalBackup
+from dqlite_py.server.logs import STDERR, flush_logs, reopen_logs, set_up_logging
 from dqlite_py.server.server import ARCHIVE_FLUSH_DEADLINE_S, HostProgram, Server
 from dqlite_py.server.server import run_server as serve_until_stopped
 from dqlite_py.server.startup import join_as_witness, reset_cluster
-from dqlite_py.sql.watchdog import is_any_statement_running, run_watchdog
-from dqlite_py.system import memory, open_files
-from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.event_loop import new_event_loop
-from dqlite_py.system.notify import SystemdNotifier
-from dqlite_py.system.ownership import as_owner_of
+from dqlite_py.sql.service.watchdog import is_any_statement_running, run_watchdog
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 log = logging.getLogger(__name__)
@@ -116,7 +116,7 @@ def _run(config: ServerConfig, given: dict[str, Any], path: str | None, in_file:
 
 def read_settings_file(path: str) -> dict[str, Any]:
     """Return the settings in a configuration file. Raises InvalidSetting."""
-    from dqlite_py.config.settings_file import read_config_file  # imported lazily: YAML is slow
+    from dqlite_py.lib.config.settings_file import read_config_file  # imported lazily: YAML is slow
 
     return read_config_file(path)
 

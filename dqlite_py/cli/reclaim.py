@@ -15,24 +15,24 @@ from typing import Final, TypeVar
 import click
 from grpc import StatusCode
 
-from dqlite_py.cli.endpoints import (
+from dqlite_py.admin.remote.endpoints import (
     CallRefused,
     ClientTlsOptions,
     ServerTarget,
     connection_and_output_options,
     parse_endpoints,
 )
-from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection
+from dqlite_py.admin.remote.rpc import ServerCallFailed, ServerConnection
+from dqlite_py.admin.remote.survey import survey_voters
 from dqlite_py.cli.suggestions import SuggestingCommand
-from dqlite_py.cli.survey import survey_voters
 from dqlite_py.cli.usage_scan import describe_largest_consumer
-from dqlite_py.kubernetes import COMPACT_REVISION_KEY
+from dqlite_py.etcd.kubernetes import COMPACT_REVISION_KEY
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.usage_pb2 import ScanUsageRequest
-from dqlite_py.status.disks import LOW_DISK_REMEDY
-from dqlite_py.status.findings import ClusterView, member_name
-from dqlite_py.status.formatting import format_size
-from dqlite_py.status.quotas import USAGE_WARNING_RATIO
+from dqlite_py.server.status.disks import LOW_DISK_REMEDY
+from dqlite_py.server.status.findings import ClusterView, member_name
+from dqlite_py.server.status.formatting import format_size
+from dqlite_py.server.status.quotas import USAGE_WARNING_RATIO
 
 T = TypeVar("T")
 

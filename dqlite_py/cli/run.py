@@ -8,9 +8,9 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.failures import print_error
 from dqlite_py.client import Error
-from dqlite_py.redirection import redirect
+from dqlite_py.client.redirection import redirect
+from dqlite_py.server.failures import print_error
 
 URL_PREFIX: Final = "dqlite://"
 # The exit codes of a shell.

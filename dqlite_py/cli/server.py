@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import click
 
-from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags, values
 from dqlite_py.cli.process import run_server
-from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, SETTINGS, UNSUPPORTED_FLAGS, Topic, flag_aliases, nearest
+from dqlite_py.lib.config import ENV_PREFIX, ETCD_ENV_PREFIX, SETTINGS, UNSUPPORTED_FLAGS, Topic, flag_aliases, nearest
+from dqlite_py.lib.go_flags import WrongFlag, as_options, commands_flags, values
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 

@@ -9,11 +9,8 @@ from pathlib import Path
 
 import click
 
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.cli.failures import EXIT_FAILURE, describe_failure, print_error
-from dqlite_py.cli.go_flags import WrongFlag
-from dqlite_py.cli.installer import leaving, operations
-from dqlite_py.cli.installer.arguments import (
+from dqlite_py.admin.installer import leaving, operations
+from dqlite_py.admin.installer.arguments import (
     FORCE_VARIABLE,
     INSTANCE_VARIABLE,
     USAGE,
@@ -22,18 +19,21 @@ from dqlite_py.cli.installer.arguments import (
     parse_install,
     parse_set,
 )
-from dqlite_py.cli.installer.installed import installed_settings, is_installed
-from dqlite_py.cli.installer.k3s_token import join_token
-from dqlite_py.cli.installer.layout import Layout, Program, known_services, require_root
-from dqlite_py.cli.installer.program import program_to_install, program_to_upgrade_to
-from dqlite_py.cli.installer.steps import warn
-from dqlite_py.cli.recovery.unfinished import unfinished_recoveries
+from dqlite_py.admin.installer.installed import installed_settings, is_installed
+from dqlite_py.admin.installer.k3s_token import join_token
+from dqlite_py.admin.installer.layout import Layout, Program, known_services, require_root
+from dqlite_py.admin.installer.program import program_to_install, program_to_upgrade_to
+from dqlite_py.admin.installer.steps import warn
+from dqlite_py.admin.recovery.unfinished import unfinished_recoveries
+from dqlite_py.backup.restore.targets import RecoveryTarget
 from dqlite_py.cli.snapshot_options import SourceCommand, recovery_target_options
 from dqlite_py.cli.suggestions import SuggestingCommand, SuggestingGroup
-from dqlite_py.config import parsing
 from dqlite_py.errors import DqliteError, InvalidSetting
-from dqlite_py.system.escaping import printable
-from dqlite_py.text_files import read_text
+from dqlite_py.lib.config import parsing
+from dqlite_py.lib.go_flags import WrongFlag
+from dqlite_py.lib.system.escaping import printable
+from dqlite_py.lib.text_files import read_text
+from dqlite_py.server.failures import EXIT_FAILURE, describe_failure, print_error
 
 # Subcommands that users may expect here, and the commands that provide them.
 _EXTERNAL_COMMANDS = {
@@ -260,7 +260,7 @@ def reset(layout: Layout, **options: str | None) -> None:
     and k3s is restarted on it. The command first contacts the other members, and refuses if their
     state makes a reset unsafe. It prints the command for the other machines.
     """
-    from dqlite_py.cli.recovery import commands  # it imports the whole server
+    from dqlite_py.admin.recovery import commands  # it imports the whole server
 
     commands.reset_service(layout, _as_flags(options))
 
@@ -324,7 +324,7 @@ def restore(
       dqlite-py service restore scheduled-n1-1798093440.zip
       dqlite-py service restore --until '2026-06-01 14:02'
     """
-    from dqlite_py.cli.recovery import commands, rollback  # they import the whole server
+    from dqlite_py.admin.recovery import commands, rollback  # they import the whole server
 
     if path is None and point.unix_s is None and point.revision is None:
         raise click.UsageError("Pass PATH, --until or --revision. `dqlite-py snapshot list` shows the backups.")
@@ -356,7 +356,7 @@ def rejoin(layout: Layout, server: str, timeout_s: float) -> None:
     It stops k3s and this member, waits for the recovered cluster, joins it as a new member, and starts
     k3s. The current data is moved to a before-... directory inside the data directory.
     """
-    from dqlite_py.cli.recovery import commands  # it imports the whole server
+    from dqlite_py.admin.recovery import commands  # it imports the whole server
 
     commands.rejoin_service(layout, server, timeout_s)
 

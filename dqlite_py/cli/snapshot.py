@@ -16,26 +16,15 @@ from typing import Any, Final, NamedTuple
 import click
 from click.core import ParameterSource
 
-from dqlite_py.backup import encryption, retention, s3, snapshot_file, snapshot_names, storage
-from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, AgeRecipients
-from dqlite_py.backup.inventory import BackupInventory, BackupLister, ListedSnapshot, UnreadableSnapshot, format_time
-from dqlite_py.backup.manifest import SnapshotManifest, SnapshotOrigin
-from dqlite_py.backup.recipients import has_encrypted_backups
-from dqlite_py.backup.retention import RetentionPolicy
-from dqlite_py.backup.rewind import write_snapshot_at
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused, SnapshotSummary, StaleSnapshot
-from dqlite_py.backup.targets import RecoveryTarget, choose_timeline, format_timelines, is_one_succession, supersedes
-from dqlite_py.backup.verify import verify_backups
-from dqlite_py.cli.endpoints import (
+from dqlite_py.admin.remote.endpoints import (
     CallRefused,
     ClientTlsOptions,
     ServerTarget,
     connection_and_output_options,
     parse_endpoints,
 )
-from dqlite_py.cli.output import print_rows, print_table
-from dqlite_py.cli.rpc import ServerConnection
-from dqlite_py.cli.service_backups import (
+from dqlite_py.admin.remote.rpc import ServerConnection
+from dqlite_py.admin.service_backups import (
     find_all_backups,
     find_backups,
     find_snapshot,
@@ -44,6 +33,31 @@ from dqlite_py.cli.service_backups import (
     service_destinations,
     with_credentials,
 )
+from dqlite_py.backup.formats import retention, snapshot_file, snapshot_names
+from dqlite_py.backup.formats.inventory import (
+    BackupInventory,
+    BackupLister,
+    ListedSnapshot,
+    UnreadableSnapshot,
+    format_time,
+)
+from dqlite_py.backup.formats.manifest import SnapshotManifest, SnapshotOrigin
+from dqlite_py.backup.formats.retention import RetentionPolicy
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotRefused, SnapshotSummary, StaleSnapshot
+from dqlite_py.backup.restore.rewind import write_snapshot_at
+from dqlite_py.backup.restore.targets import (
+    RecoveryTarget,
+    choose_timeline,
+    format_timelines,
+    is_one_succession,
+    supersedes,
+)
+from dqlite_py.backup.restore.verify import verify_backups
+from dqlite_py.backup.storage import encryption, s3
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.encryption import NO_IDENTITIES, AgeIdentities, AgeRecipients
+from dqlite_py.backup.tasks.recipients import has_encrypted_backups
+from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.snapshot_history import history_command
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
@@ -57,11 +71,11 @@ from dqlite_py.cli.snapshot_options import (
 )
 from dqlite_py.cli.snapshot_restore import restore_command
 from dqlite_py.cli.suggestions import SuggestingGroup
-from dqlite_py.config import parsing
-from dqlite_py.config.backup_settings import DEFAULT_RETENTION
+from dqlite_py.lib.config import parsing
+from dqlite_py.lib.config.backup_settings import DEFAULT_RETENTION
+from dqlite_py.lib.system.escaping import printable
 from dqlite_py.pb import admin_pb2
-from dqlite_py.status.formatting import format_timestamp
-from dqlite_py.system.escaping import printable
+from dqlite_py.server.status.formatting import format_timestamp
 
 ON_DEMAND_PREFIX: Final = "on-demand"  # k3s's name for a snapshot that no schedule saved
 OFFLINE_MEMBER_NAME: Final = "offline"  # replaces the member name in an offline snapshot's name

@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from dqlite_py.backup.encryption import AgeIdentities
-from dqlite_py.backup.restore import RestoreSource
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options
-from dqlite_py.cli.key_restore.request import KeyRestoreOptions
-from dqlite_py.cli.service_backups import find_snapshot
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, connection_and_output_options
+from dqlite_py.admin.service_backups import find_snapshot
+from dqlite_py.admin.undo.request import KeyRestoreOptions
+from dqlite_py.backup.restore.new_cluster import RestoreSource
+from dqlite_py.backup.restore.targets import RecoveryTarget
+from dqlite_py.backup.storage.encryption import AgeIdentities
 from dqlite_py.cli.snapshot_options import DIRECTORY_OPTION, IDENTITY_OPTION, TIMELINE_OPTION, SourceCommand, warn
 from dqlite_py.cli.undo_options import request_of, selection_options, validate_selection
 
@@ -49,7 +49,7 @@ def history_command(
       dqlite-py snapshot history --namespace shop --object configmap/settings
     """
     # The other snapshot commands do not need these modules.
-    from dqlite_py.cli.key_restore.listing import list_history
+    from dqlite_py.admin.undo.listing import list_history
     from dqlite_py.cli.undo_output import Terminal, print_history_json, print_history_table
 
     validate_selection(options := KeyRestoreOptions(**selection))

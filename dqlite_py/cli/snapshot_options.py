@@ -10,12 +10,18 @@ from typing import Any
 
 import click
 
-from dqlite_py.backup.encryption import PLAINTEXT, AgeIdentities, AgeRecipients, load_identities, parse_recipients
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.backup.time_input import describe_moment, parse_time, unquoted_time_advice
-from dqlite_py.config.declaration import ENV_PREFIX
-from dqlite_py.config.misspellings import Misspelling, misspelled_variables
-from dqlite_py.system.escaping import printable
+from dqlite_py.backup.restore.targets import RecoveryTarget
+from dqlite_py.backup.restore.time_input import describe_moment, parse_time, unquoted_time_advice
+from dqlite_py.backup.storage.encryption import (
+    PLAINTEXT,
+    AgeIdentities,
+    AgeRecipients,
+    load_identities,
+    parse_recipients,
+)
+from dqlite_py.lib.config.declaration import ENV_PREFIX
+from dqlite_py.lib.config.misspellings import Misspelling, misspelled_variables
+from dqlite_py.lib.system.escaping import printable
 
 IDENTITY_FILES_KEY = "dqlite_py.identity_files"  # in the metadata of click's context
 DIRECTORY_OPTION = click.option(
@@ -86,8 +92,8 @@ class SourceCommand(click.Command):
 
     def _names_snapshot(self, args: list[str]) -> bool:
         """Return whether the only argument is a snapshot that exists. Parsing all options would print their times."""
-        from dqlite_py.backup import storage
-        from dqlite_py.cli.service_backups import find_snapshot
+        from dqlite_py.admin.service_backups import find_snapshot
+        from dqlite_py.backup.storage import files as storage
 
         with suppress(click.UsageError, storage.SnapshotRefused), click.Context(self) as trial:
             values, further, _ = self.make_parser(trial).parse_args(list(args))

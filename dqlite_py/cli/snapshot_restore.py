@@ -8,12 +8,17 @@ from typing import Any, Final
 
 import click
 
-from dqlite_py.backup.restore import Carryover, RestoreSource, restore_data_dir
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
-from dqlite_py.cli.key_restore.request import KeyRestoreOptions
-from dqlite_py.cli.rpc import call_first_available
-from dqlite_py.cli.service_backups import find_snapshot, is_default_directory, service_cluster_ids, service_destinations
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
+from dqlite_py.admin.remote.rpc import call_first_available
+from dqlite_py.admin.service_backups import (
+    find_snapshot,
+    is_default_directory,
+    service_cluster_ids,
+    service_destinations,
+)
+from dqlite_py.admin.undo.request import KeyRestoreOptions
+from dqlite_py.backup.restore.new_cluster import Carryover, RestoreSource, restore_data_dir
+from dqlite_py.backup.restore.targets import RecoveryTarget
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
     IDENTITY_OPTION,
@@ -23,12 +28,12 @@ from dqlite_py.cli.snapshot_options import (
 )
 from dqlite_py.cli.undo_options import key_restore_options, request_of
 from dqlite_py.cluster.first_start import create_single_member_cluster
-from dqlite_py.config import load
-from dqlite_py.config.backup_settings import MAX_REVISION_BUMP
+from dqlite_py.lib.config import load
+from dqlite_py.lib.config.backup_settings import MAX_REVISION_BUMP
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.lib.system.escaping import printable
+from dqlite_py.lib.system.ownership import as_owner_of
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.escaping import printable
-from dqlite_py.system.ownership import as_owner_of
 
 _OPTIONS_BY_JOB: Final = {
     "Keys and Kubernetes objects": KeyRestoreOptions._fields,
@@ -129,7 +134,7 @@ def restore_command(
     """
     if keys is not None:
         # The other snapshot commands do not need these modules.
-        from dqlite_py.cli.key_restore.command import restore_keys
+        from dqlite_py.admin.undo.command import restore_keys
         from dqlite_py.cli.undo_output import Terminal
 
         backup = RestoreSource(path and find_snapshot(path, directory), point, options["identities"], warn)

@@ -11,20 +11,21 @@ from typing import Any, Final
 
 import click
 
-from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
-from dqlite_py.cli.installer.k3s_findings import local_k3s_findings
-from dqlite_py.cli.installer.virtual_ip_status import find_holders
+from dqlite_py.admin.installer.k3s_findings import local_k3s_findings
+from dqlite_py.admin.installer.virtual_ip_status import find_holders
+from dqlite_py.admin.recovery.stopped_services import with_local_causes
+from dqlite_py.admin.recovery.unfinished import unfinished_recoveries
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
+from dqlite_py.admin.remote.survey import membership_role, refresh_survey, survey_cluster
 from dqlite_py.cli.output import print_rows, print_table
-from dqlite_py.cli.recovery.stopped_services import with_local_causes
-from dqlite_py.cli.recovery.unfinished import unfinished_recoveries
 from dqlite_py.cli.suggestions import SuggestingCommand
-from dqlite_py.cli.survey import membership_role, refresh_survey, survey_cluster
 from dqlite_py.cli.usage_scan import describe_largest_consumer
 from dqlite_py.cli.webhook import webhook_row
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_ca_name
+from dqlite_py.lib.system.tls.expiry import CA_CERT
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.status.catch_up import fault_tolerance_notes
-from dqlite_py.status.findings import (
+from dqlite_py.server.status.catch_up import fault_tolerance_notes
+from dqlite_py.server.status.findings import (
     ClusterView,
     ServerReport,
     client_addresses,
@@ -33,10 +34,9 @@ from dqlite_py.status.findings import (
     member_name,
     members_by_sqlite_version,
 )
-from dqlite_py.status.formatting import format_date, format_duration, format_size
-from dqlite_py.status.problem import Finding
-from dqlite_py.status.stopping import Stop, obstacles_to_stopping
-from dqlite_py.system.tls.expiry import CA_CERT
+from dqlite_py.server.status.formatting import format_date, format_duration, format_size
+from dqlite_py.server.status.problem import Finding
+from dqlite_py.server.status.stopping import Stop, obstacles_to_stopping
 
 TRANSIENT_GRACE_S: Final = 3.0  # for transient problems to clear; an election takes less
 POLL_INTERVAL_S: Final = 0.1
@@ -66,7 +66,7 @@ def command(cluster: bool, ok_to_stop: bool, endpoints: str, tls: ClientTlsOptio
     targets = parse_endpoints(endpoints, tls)
     first = with_local_causes(survey_cluster(targets, tls, all_members=cluster, checks_backups=not ok_to_stop))
     if cluster and not first.reports:
-        from dqlite_py.cli.installer.known_members import (
+        from dqlite_py.admin.installer.known_members import (
             with_known_members,
         )  # a running service does not need this module
 
@@ -101,10 +101,10 @@ def command(cluster: bool, ok_to_stop: bool, endpoints: str, tls: ClientTlsOptio
 
 def _check_stop(first: ClusterView, refresh: Callable[[ClusterView], ClusterView], output: str) -> int:
     """Print the result of ``--ok-to-stop``, and return the exit code."""
-    from dqlite_py.cli.installer.known_members import (
+    from dqlite_py.admin.installer.known_members import (
         own_member_id,
     )  # other forms of the command may not need this module
-    from dqlite_py.system.k3s_runs import read_fault
+    from dqlite_py.lib.system.k3s_runs import read_fault
 
     view, obstacles = _poll_until_stable(first, refresh, partial(obstacles_to_stopping, stop=Stop()))
     verdict = "Any one member can stop now."

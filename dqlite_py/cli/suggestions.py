@@ -109,7 +109,7 @@ def closest_match(
     for candidate in (wanted, EQUIVALENT_OPTIONS.get(wanted, wanted)):
         if candidate in names.values():
             return candidate
-    from dqlite_py.config.misspellings import nearest  # imported lazily, because typos are rare
+    from dqlite_py.lib.config.misspellings import nearest  # imported lazily, because typos are rare
 
     longer = [candidate for candidate in names if len(bare) > 1 and candidate.startswith(bare)]
     return names.get(longer[0] if longer else nearest(bare, names, min_similarity) or "", "")

@@ -15,12 +15,12 @@ from dqlite_py.cli.suggestions import SuggestingCommand, SuggestingGroup
 from dqlite_py.cluster import token_rotation
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, common_names, is_managed_ca_name
 from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
-from dqlite_py.config.loading import read_token
 from dqlite_py.errors import InvalidSetting, StartRefused
-from dqlite_py.journal import token_file
-from dqlite_py.journal.datadir import CA_BUNDLE_FILE, PKI_DIRECTORY, TOKEN_FILE
-from dqlite_py.system.escaping import printable
-from dqlite_py.system.ownership import as_owner_of
+from dqlite_py.lib.config.loading import read_token
+from dqlite_py.lib.system.escaping import printable
+from dqlite_py.lib.system.ownership import as_owner_of
+from dqlite_py.replica.journal import token_file
+from dqlite_py.replica.journal.datadir import CA_BUNDLE_FILE, PKI_DIRECTORY, TOKEN_FILE
 
 MAX_SUGGESTED_DIRECTORIES = 3
 

@@ -18,13 +18,19 @@ from typing import Any, Final
 
 import click
 
-from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
+from dqlite_py.admin.remote.endpoints import (
+    CallRefused,
+    ClientTlsOptions,
+    ServerTarget,
+    connection_options,
+    parse_endpoints,
+)
+from dqlite_py.admin.remote.rpc import ServerCallFailed, call_first_available
 from dqlite_py.cli.output import COLUMN_GAP, display_width, format_line
-from dqlite_py.cli.rpc import ServerCallFailed, call_first_available
 from dqlite_py.cli.suggestions import SuggestingCommand
+from dqlite_py.lib.system.escaping import printable
 from dqlite_py.pb.admin_pb2 import OverviewRequest
-from dqlite_py.status.formatting import format_quantity
-from dqlite_py.system.escaping import printable
+from dqlite_py.server.status.formatting import format_quantity
 
 SPARKLINE_CHARACTERS: Final = "▁▂▃▄▅▆▇█"
 MAX_SPARKLINE_WIDTH: Final = 40

@@ -14,23 +14,23 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
-from dqlite_py.cli.progress import progress_bar
-from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, call_on_new_connection, fetch_members
-from dqlite_py.cli.suggestions import SuggestingGroup
-from dqlite_py.pb import rpc_pb2
-from dqlite_py.system.escaping import escape_controls
-from dqlite_py.transfer import etcd_file, keyspace, kine, kine_listing, kine_servers, kine_sqlite, microk8s
-from dqlite_py.transfer.bolt import BoltReader
-from dqlite_py.transfer.follower import EtcdWatchImporter
-from dqlite_py.transfer.keyspace import KeyspaceSummary, ProgressCallback
-from dqlite_py.transfer.kine_endpoints import (
+from dqlite_py.admin.progress import progress_bar
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
+from dqlite_py.admin.remote.rpc import ServerCallFailed, ServerConnection, call_on_new_connection, fetch_members
+from dqlite_py.admin.transfer import etcd_file, keyspace, kine, kine_listing, kine_servers, kine_sqlite, microk8s
+from dqlite_py.admin.transfer.bolt import BoltReader
+from dqlite_py.admin.transfer.follower import EtcdWatchImporter
+from dqlite_py.admin.transfer.keyspace import KeyspaceSummary, ProgressCallback
+from dqlite_py.admin.transfer.kine_endpoints import (
     ETCD_SCHEMES,
     K3S_SERVER_DIR,
     SQLITE_SCHEMES,
     DatastoreTlsFiles,
     sqlite_path,
 )
+from dqlite_py.cli.suggestions import SuggestingGroup
+from dqlite_py.lib.system.escaping import escape_controls
+from dqlite_py.pb import rpc_pb2
 
 RETRY_DELAY_S: Final = 1.0
 LIST_TIMEOUT_S: Final = 60.0  # for one page; kine counts all remaining keys for each

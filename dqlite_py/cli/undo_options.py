@@ -11,14 +11,14 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from dqlite_py.backup.restore import RestoreSource
-from dqlite_py.backup.revision_times import Bound
-from dqlite_py.backup.time_input import parse_time
-from dqlite_py.cli.endpoints import ClientTlsOptions
-from dqlite_py.cli.key_restore.request import KeyRestoreOptions, Request
-from dqlite_py.cli.service_backups import find_all_backups, is_default_directory
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions
+from dqlite_py.admin.service_backups import find_all_backups, is_default_directory
+from dqlite_py.admin.undo.request import KeyRestoreOptions, Request
+from dqlite_py.backup.past.revision_times import Bound
+from dqlite_py.backup.restore.new_cluster import RestoreSource
+from dqlite_py.backup.restore.time_input import parse_time
 from dqlite_py.cli.snapshot_options import IDENTITY_FILES_KEY, announce_time
-from dqlite_py.config.parsing import parse_unsigned_duration_s
+from dqlite_py.lib.config.parsing import parse_unsigned_duration_s
 
 
 def _parse_bound(_context: click.Context, parameter: click.Parameter, text: str | None) -> Bound | None:
@@ -148,7 +148,7 @@ def request_of(
     options: KeyRestoreOptions, backup: RestoreSource, directory: str, endpoints: str, tls: ClientTlsOptions
 ) -> Request:
     """Return the request of the running click command, whose SOURCE has been resolved to ``backup``."""
-    from dqlite_py.backup.key_history import Sources  # the other snapshot commands do not need that module
+    from dqlite_py.backup.past.key_history import Sources  # the other snapshot commands do not need that module
 
     context, find = click.get_current_context(), partial(find_all_backups, directory, by_content=True)
     sources = Sources(backup, backup.path == context.params["path"], find, not is_default_directory())

@@ -10,19 +10,19 @@ from typing import Any, Final
 
 import click
 
-from dqlite_py.backup.inventory import format_time
-from dqlite_py.backup.segments import to_ms
-from dqlite_py.cli.endpoints import CallRefused
-from dqlite_py.cli.key_restore.changes import Change
-from dqlite_py.cli.key_restore.listing import Listing
-from dqlite_py.cli.key_restore.periods import time_of
-from dqlite_py.cli.key_restore.request import KeyRestoreOptions
+from dqlite_py.admin.remote.endpoints import CallRefused
+from dqlite_py.admin.undo.changes import Change
+from dqlite_py.admin.undo.kubernetes.steps import Action, Step
+from dqlite_py.admin.undo.listing import Listing
+from dqlite_py.admin.undo.periods import time_of
+from dqlite_py.admin.undo.request import KeyRestoreOptions
+from dqlite_py.backup.formats.inventory import format_time
+from dqlite_py.backup.formats.segments import to_ms
 from dqlite_py.cli.output import format_cell, format_line
 from dqlite_py.errors import DqliteError
-from dqlite_py.kubernetes import CLAIMS, VOLUMES, prefix_of
-from dqlite_py.kubernetes.restore.steps import Action, Step
-from dqlite_py.status.formatting import format_count, format_timestamp
-from dqlite_py.system.escaping import printable
+from dqlite_py.etcd.kubernetes import CLAIMS, VOLUMES, prefix_of
+from dqlite_py.lib.system.escaping import printable
+from dqlite_py.server.status.formatting import format_count, format_timestamp
 
 _HEADINGS: Final = ("time", "revision", "change", "exists", "object or key")
 _VOLUME_PREFIXES: Final = (prefix_of(CLAIMS), prefix_of(VOLUMES))

@@ -10,19 +10,19 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from dqlite_py.backup.encryption import AgeIdentities
-from dqlite_py.backup.snapshot_file import SnapshotFileReader
-from dqlite_py.backup.usage import usage_scanner
-from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
+from dqlite_py.admin.remote.rpc import call_first_available
+from dqlite_py.admin.service_backups import find_snapshot
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader
+from dqlite_py.backup.formats.usage import usage_scanner
+from dqlite_py.backup.storage.encryption import AgeIdentities
 from dqlite_py.cli.output import print_table
-from dqlite_py.cli.rpc import call_first_available
-from dqlite_py.cli.service_backups import find_snapshot
 from dqlite_py.cli.snapshot_options import DIRECTORY_OPTION, IDENTITY_OPTION
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cli.usage_scan import scan_cluster
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.status.formatting import format_count, format_quantity, format_size
-from dqlite_py.status.usage import MAX_ROWS, SORT_ORDERS, UsageReport
+from dqlite_py.server.status.formatting import format_count, format_quantity, format_size
+from dqlite_py.server.status.usage import MAX_ROWS, SORT_ORDERS, UsageReport
 
 HEADING_BY_TABLE: Final = {"kinds": "kind", "namespaces": "namespace", "prefixes": "prefix"}
 CLUSTER_OPTIONS: Final = ("endpoints", "user", "cacert", "cert", "key", "insecure_skip_tls_verify")

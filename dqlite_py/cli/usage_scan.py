@@ -7,9 +7,9 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from dqlite_py.cli.endpoints import CallRefused, ServerTarget
-from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection
-from dqlite_py.status.usage import UsageReport
+from dqlite_py.admin.remote.endpoints import CallRefused, ServerTarget
+from dqlite_py.admin.remote.rpc import ServerCallFailed, ServerConnection
+from dqlite_py.server.status.usage import UsageReport
 
 CHUNK_TIMEOUT_S: Final = 15.0
 

@@ -8,13 +8,13 @@ from typing import IO, Any
 
 import click
 
-from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
+from dqlite_py.admin.remote.rpc import call_first_available, call_once
 from dqlite_py.cli.output import print_rows
-from dqlite_py.cli.rpc import call_first_available, call_once
 from dqlite_py.cli.suggestions import SuggestingGroup
+from dqlite_py.lib.system.tls import pem
+from dqlite_py.lib.text_files import NotText, decode_text
 from dqlite_py.pb import webhook_pb2 as pb
-from dqlite_py.system.tls import pem
-from dqlite_py.text_files import NotText, decode_text
 
 MAX_FILE_BYTES = 64 << 10  # the server refuses less
 

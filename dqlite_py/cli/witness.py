@@ -16,14 +16,14 @@ import sys
 from collections.abc import Mapping
 from typing import Any, NoReturn
 
-from dqlite_py.cli.failures import log_task_failure, report_failure
-from dqlite_py.cli.logs import reopen_logs, set_up_logging
-from dqlite_py.config import ServerConfig, load
 from dqlite_py.errors import DqliteError
+from dqlite_py.lib.config import ServerConfig, load
+from dqlite_py.lib.system import memory
+from dqlite_py.lib.system.memory_file import memory_file
+from dqlite_py.lib.system.notify import SystemdNotifier
+from dqlite_py.server.failures import log_task_failure, report_failure
+from dqlite_py.server.logs import reopen_logs, set_up_logging
 from dqlite_py.server.witness import run_witness
-from dqlite_py.system import memory
-from dqlite_py.system.memory_file import memory_file
-from dqlite_py.system.notify import SystemdNotifier
 
 log = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ from dqlite_py.client.blob import AsyncBlob
 from dqlite_py.client.connection import ConnectionProperties, CursorState, RowFactory
 from dqlite_py.client.emulation import Sqlite3Emulation
 from dqlite_py.client.feed import AsyncFeed
-from dqlite_py.session.rows import ResultSet
-from dqlite_py.session.session import Session
-from dqlite_py.session.statements import ParameterValues
+from dqlite_py.sql.session.rows import ResultSet
+from dqlite_py.sql.session.session import Session
+from dqlite_py.sql.session.statements import ParameterValues
 
 T = TypeVar("T")
 ParameterSets = Iterable[ParameterValues] | AsyncIterable[ParameterValues]

@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
+from dqlite_py.lib.sqltext import Analysis
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import exceptions
-from dqlite_py.session.rows import ResultSet
-from dqlite_py.session.session import Session
-from dqlite_py.session.statements import ChunkEncoder
-from dqlite_py.sqltext import Analysis
+from dqlite_py.sql.session import exceptions
+from dqlite_py.sql.session.rows import ResultSet
+from dqlite_py.sql.session.session import Session
+from dqlite_py.sql.session.statements import ChunkEncoder
 
 # The batches whose iterators the current thread or task is running, outermost first.
 ITERATING: Final[ContextVar[tuple[Batch, ...]]] = ContextVar("iterating", default=())

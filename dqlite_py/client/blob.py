@@ -10,11 +10,11 @@ from sqlite3 import SQLITE_READONLY
 from typing import Any, Self, overload
 
 from dqlite_py.client.emulation import Sqlite3Emulation
+from dqlite_py.lib.sqltext import quote_identifier
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session.exceptions import CLOSED_MESSAGE, OperationalError, ProgrammingError, generic_sqlite_error
-from dqlite_py.session.statements import MAX_REQUEST_BYTES
-from dqlite_py.session.values import UnadaptedValue
-from dqlite_py.sqltext import quote_identifier
+from dqlite_py.sql.session.exceptions import CLOSED_MESSAGE, OperationalError, ProgrammingError, generic_sqlite_error
+from dqlite_py.sql.session.statements import MAX_REQUEST_BYTES
+from dqlite_py.sql.session.values import UnadaptedValue
 
 NO_LOCK: AbstractAsyncContextManager[None] = nullcontext()
 _MAX_OFFSET = (1 << 31) - 1

@@ -22,15 +22,15 @@ from dqlite_py.client.network import open_session
 from dqlite_py.client.progress import with_progress_handler
 from dqlite_py.client.tracing import trace_statement
 from dqlite_py.pb.sql_pb2 import Function
-from dqlite_py.session import backup, exceptions, forks
-from dqlite_py.session.restore import refuse_empty_file, temporary_database_copy
-from dqlite_py.session.rows import NO_ROWS, Description, ResultSet, Row
-from dqlite_py.session.session import Session
-from dqlite_py.session.settings import Settings
-from dqlite_py.session.statements import ParameterValues
-from dqlite_py.session.states import State
-from dqlite_py.session.transport import run_blocking
-from dqlite_py.session.values import make_row_converter, strip_column_type
+from dqlite_py.sql.session import backup, exceptions, forks
+from dqlite_py.sql.session.restore import refuse_empty_file, temporary_database_copy
+from dqlite_py.sql.session.rows import NO_ROWS, Description, ResultSet, Row
+from dqlite_py.sql.session.session import Session
+from dqlite_py.sql.session.settings import Settings
+from dqlite_py.sql.session.statements import ParameterValues
+from dqlite_py.sql.session.states import State
+from dqlite_py.sql.session.transport import run_blocking
+from dqlite_py.sql.session.values import make_row_converter, strip_column_type
 
 CursorT = TypeVar("CursorT", bound="Cursor")
 CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]
@@ -397,7 +397,7 @@ class Connection(ConnectionProperties):
         return self._dump(filter)
 
     def _dump(self, pattern: str | None) -> Iterator[str]:
-        from dqlite_py.session import dump  # few programs need it, and it loads apsw
+        from dqlite_py.sql.session import dump  # few programs need it, and it loads apsw
 
         with ExitStack() as stack:
             if self.emulation.has_used_transaction:

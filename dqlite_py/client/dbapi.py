@@ -23,7 +23,7 @@ from dqlite_py.client.blob import AsyncBlob, Blob
 from dqlite_py.client.connection import Connection, Cursor, call_factory, url_settings
 from dqlite_py.client.feed import AsyncFeed, Feed, Transaction
 from dqlite_py.client.network import open_async_session, open_session
-from dqlite_py.session.exceptions import (
+from dqlite_py.sql.session.exceptions import (
     DatabaseError,
     DataError,
     Error,
@@ -37,9 +37,9 @@ from dqlite_py.session.exceptions import (
     TransactionLost,
     Warning,  # noqa: A004 - PEP 249's name
 )
-from dqlite_py.session.rows import Row
-from dqlite_py.session.session import Session
-from dqlite_py.session.values import (
+from dqlite_py.sql.session.rows import Row
+from dqlite_py.sql.session.session import Session
+from dqlite_py.sql.session.values import (
     BINARY,
     DATETIME,
     NUMBER,

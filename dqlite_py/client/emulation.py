@@ -10,23 +10,23 @@ from sqlite3 import SQLITE_BUSY_SNAPSHOT, SQLITE_READONLY
 from typing import Any, Final, TypeVar
 
 from dqlite_py.client.batches import ITERATING, Batch
+from dqlite_py.lib.sqltext import CONTROL_VERBS, DML_VERBS, Analysis, analyze, tokens
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import exceptions
-from dqlite_py.session.read_set import ReadSet
-from dqlite_py.session.rows import ResultSet
-from dqlite_py.session.scripts import ScriptRunner
-from dqlite_py.session.session import AutoBegin, Session
-from dqlite_py.session.settings import LEGACY_TRANSACTION_CONTROL, parse_autocommit
-from dqlite_py.session.statements import (
+from dqlite_py.sql.session import exceptions
+from dqlite_py.sql.session.read_set import ReadSet
+from dqlite_py.sql.session.rows import ResultSet
+from dqlite_py.sql.session.scripts import ScriptRunner
+from dqlite_py.sql.session.session import AutoBegin, Session
+from dqlite_py.sql.session.settings import LEGACY_TRANSACTION_CONTROL, parse_autocommit
+from dqlite_py.sql.session.statements import (
     ParameterValues,
     encode_statement,
     require_control,
     require_single_statement,
 )
-from dqlite_py.session.states import State
-from dqlite_py.session.transport import run_blocking
-from dqlite_py.session.unfinished_queries import UnfinishedQueries
-from dqlite_py.sqltext import CONTROL_VERBS, DML_VERBS, Analysis, analyze, tokens
+from dqlite_py.sql.session.states import State
+from dqlite_py.sql.session.transport import run_blocking
+from dqlite_py.sql.session.unfinished_queries import UnfinishedQueries
 
 T = TypeVar("T")
 

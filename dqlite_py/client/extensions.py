@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dqlite_py import sqltext
-from dqlite_py.session import exceptions
-from dqlite_py.session.session import Session
+from dqlite_py.lib import sqltext
+from dqlite_py.sql.session import exceptions
+from dqlite_py.sql.session.session import Session
 
 
 async def require_extension(session: Session, path: str) -> None:

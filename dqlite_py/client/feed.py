@@ -10,10 +10,10 @@ from typing import Any, Final, NamedTuple, Self
 import msgpack
 
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session.exceptions import Error, ProgrammingError
-from dqlite_py.session.failover import FailoverClient
-from dqlite_py.session.settings import Settings
-from dqlite_py.session.transport import CHANGES_RPC, CallFailed, CallStream
+from dqlite_py.sql.session.exceptions import Error, ProgrammingError
+from dqlite_py.sql.session.failover import FailoverClient
+from dqlite_py.sql.session.settings import Settings
+from dqlite_py.sql.session.transport import CHANGES_RPC, CallFailed, CallStream
 
 _ENDED_EARLY: Final = "UNAVAILABLE", "the server ended the feed before its first response"
 CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]

@@ -15,12 +15,19 @@ from weakref import WeakSet
 from google.protobuf.message import Message
 
 from dqlite_py.client.sockets import ClientSocket, Dialer
-from dqlite_py.http.grpc.client import HUNG_UP_MESSAGE, NOT_GRPC_MESSAGE, GrpcClientConnection
-from dqlite_py.http.grpc.service import GrpcError
-from dqlite_py.session import forks
-from dqlite_py.session.port_probe import PortProtocol, greeting_for, protocol_of_reply
-from dqlite_py.session.server_errors import connect_failure_prefix
-from dqlite_py.session.transport import READ_METHODS, CallFailed, CallInterrupted, CallMetadata, CallStream, RpcMethod
+from dqlite_py.lib.http.grpc.client import HUNG_UP_MESSAGE, NOT_GRPC_MESSAGE, GrpcClientConnection
+from dqlite_py.lib.http.grpc.service import GrpcError
+from dqlite_py.sql.session import forks
+from dqlite_py.sql.session.port_probe import PortProtocol, greeting_for, protocol_of_reply
+from dqlite_py.sql.session.server_errors import connect_failure_prefix
+from dqlite_py.sql.session.transport import (
+    READ_METHODS,
+    CallFailed,
+    CallInterrupted,
+    CallMetadata,
+    CallStream,
+    RpcMethod,
+)
 
 PROBE_TIMEOUT_S = 1.0  # for probing a server that has closed the connection
 PING_TIMEOUT_MESSAGE = "the server stopped responding to keepalive pings"

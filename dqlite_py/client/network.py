@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from dqlite_py.session.failover import FailoverClient
-from dqlite_py.session.session import Policy, Session
-from dqlite_py.session.settings import Settings
-from dqlite_py.session.transport import Transport
+from dqlite_py.sql.session.failover import FailoverClient
+from dqlite_py.sql.session.session import Policy, Session
+from dqlite_py.sql.session.settings import Settings
+from dqlite_py.sql.session.transport import Transport
 
 
 def open_session(settings: Settings, dial: Callable[[str], Transport] | None = None) -> Session:

@@ -7,8 +7,8 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from dqlite_py.session.exceptions import Error, interrupted_error
-from dqlite_py.session.function_calls import report_callback_error
+from dqlite_py.sql.session.exceptions import Error, interrupted_error
+from dqlite_py.sql.session.function_calls import report_callback_error
 
 log = logging.getLogger(__name__)
 

@@ -16,10 +16,10 @@ from contextlib import suppress
 from typing import Any, Protocol
 from weakref import finalize
 
-from dqlite_py.session import forks
-from dqlite_py.session.exceptions import InterfaceError
-from dqlite_py.session.settings import Settings
-from dqlite_py.session.transport import raise_if_signal_handler_timeout
+from dqlite_py.sql.session import forks
+from dqlite_py.sql.session.exceptions import InterfaceError
+from dqlite_py.sql.session.settings import Settings
+from dqlite_py.sql.session.transport import raise_if_signal_handler_timeout
 
 MAX_PORT = 65535
 UNIX_HOST = "localhost"  # the name that the certificate of a Unix socket must have
@@ -72,7 +72,7 @@ def tls_context(settings: Settings) -> ssl.SSLContext | None:
     """
     if not settings.secure:
         return None
-    from dqlite_py.system.tls.trust import verifying_context  # imported lazily: only TLS needs it
+    from dqlite_py.lib.system.tls.trust import verifying_context  # imported lazily: only TLS needs it
 
     for path in filter(None, (settings.cafile, settings.certfile, settings.keyfile)):
         try:

@@ -7,10 +7,10 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from dqlite_py.lib.sqltext.parameters import UP_TO_VARIABLE, ParameterNumbering
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import exceptions
-from dqlite_py.session.function_calls import report_callback_error
-from dqlite_py.sqltext.parameters import UP_TO_VARIABLE, ParameterNumbering
+from dqlite_py.sql.session import exceptions
+from dqlite_py.sql.session.function_calls import report_callback_error
 
 
 def trace_statement(callback: Callable[[str], Any], max_bytes: int, sql: str, chunk: sql_pb2.Statement | None) -> None:

@@ -11,8 +11,8 @@ import os
 
 from dqlite_py.cluster.ca_names import CA_FILE, is_managed, is_witness_certificate
 from dqlite_py.errors import StartRefused
-from dqlite_py.system.tls.authority import certificate_problem_for_host
-from dqlite_py.system.tls.contexts import TlsFiles
+from dqlite_py.lib.system.tls.authority import certificate_problem_for_host
+from dqlite_py.lib.system.tls.contexts import TlsFiles
 
 log = logging.getLogger(__name__)
 

@@ -31,12 +31,12 @@ from dqlite_py.cluster.promotion import MIN_STABLE_S, has_ever_served_clients, p
 from dqlite_py.cluster.refusals import RecentRefusals
 from dqlite_py.cluster.survey import SurveyResponder, serve_survey
 from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.lib.seams import Clock, Stream
+from dqlite_py.lib.system import audit
 from dqlite_py.pb import join_pb2
 from dqlite_py.replica.contract import Member, ReplicaPort
 from dqlite_py.replica.core.catalog import unpack_member
 from dqlite_py.replica.replica import Replica
-from dqlite_py.seams import Clock, Stream
-from dqlite_py.system import audit
 
 log = logging.getLogger(__name__)
 

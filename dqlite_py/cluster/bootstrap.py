@@ -29,13 +29,13 @@ from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, founder
 from dqlite_py.cluster.peer_probe import ProbeKey
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
-from dqlite_py.journal.datadir import MemberIdentity
-from dqlite_py.peers.frames import FrameError, read_frame_body
-from dqlite_py.peers.outbound import peer_url_to_address
+from dqlite_py.lib.seams import Network, Stream
+from dqlite_py.lib.system.listening import describe_socket_error
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import unpack_member
-from dqlite_py.seams import Network, Stream
-from dqlite_py.system.listening import describe_socket_error
+from dqlite_py.replica.journal.datadir import MemberIdentity
+from dqlite_py.replica.peers.frames import FrameError, read_frame_body
+from dqlite_py.replica.peers.outbound import peer_url_to_address
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dqlite_py.system.tls import der, pem
+from dqlite_py.lib.system.tls import der, pem
 
 CA_FILE: Final = "ca.crt"  # one CA; during a rotation the old one, then the new one
 CA_KEY_FILES: Final = ("ca.key", "ca-next.key")  # in the order of CA_FILE

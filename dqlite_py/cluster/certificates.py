@@ -20,8 +20,8 @@ from dqlite_py.cluster.ca_names import CA_FILE, CA_KEY_FILES, CLIENT_PAIR, PEER_
 from dqlite_py.cluster.signing import CertificateAuthority, CertificateProfile, PrivateKey, is_signed_by, to_pem
 from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
 from dqlite_py.errors import InvalidSetting, StartRefused
-from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.tls.self_signed import key_pem, replace_files, subject_alt_names
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.lib.system.tls.self_signed import key_pem, replace_files, subject_alt_names
 
 KEY_PAIR_NAMES = (SERVER_PAIR, PEER_PAIR, CLIENT_PAIR)
 RENEW_BEFORE_EXPIRY = timedelta(days=365)

@@ -16,8 +16,8 @@ from typing import Any, Final
 from dqlite_py.cluster.presence import Presence
 from dqlite_py.cluster.rivalry import Relation, may_lack_writes, relation
 from dqlite_py.errors import DiskFailed
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.system.escaping import printable
+from dqlite_py.lib.system.escaping import printable
+from dqlite_py.replica.journal.datadir import DataDir
 
 log = logging.getLogger(__name__)
 

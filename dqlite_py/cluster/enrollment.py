@@ -23,9 +23,9 @@ from enum import Enum
 from typing import Any, Final
 
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import Endpoint
-from dqlite_py.seams import Stream
-from dqlite_py.system.listening import describe_socket_error
+from dqlite_py.lib.config import Endpoint
+from dqlite_py.lib.seams import Stream
+from dqlite_py.lib.system.listening import describe_socket_error
 
 ENROLLMENT_MAGIC: Final = b"dqlite-py enrollment 1\n"
 MAX_BODY_BYTES: Final = 64 << 10

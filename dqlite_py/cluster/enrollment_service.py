@@ -18,11 +18,11 @@ from dqlite_py.cluster.ca_names import CA_FILE, CERTIFICATES_PENDING_FILE, PEER_
 from dqlite_py.cluster.enrollment import REJECTION_FRAME, EnrollmentFrame
 from dqlite_py.cluster.survey import PRESENCE_FIELD, SurveyResponder
 from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
-from dqlite_py.config.inheritance import Offer
 from dqlite_py.errors import StartRefused
+from dqlite_py.lib.config.inheritance import Offer
+from dqlite_py.lib.system.audit import RATE_LIMIT_WINDOW_S, AuditLog, AuditOutcome
+from dqlite_py.lib.system.tls import der, pem
 from dqlite_py.replica.contract import Member
-from dqlite_py.system.audit import RATE_LIMIT_WINDOW_S, AuditLog, AuditOutcome
-from dqlite_py.system.tls import der, pem
 
 # Commands that run on the server's machine report these events, with these fields, to its audit
 # log.

@@ -27,19 +27,19 @@ from dqlite_py.cluster.join_protocol import JoinRequest
 from dqlite_py.cluster.joiner import join_cluster
 from dqlite_py.cluster.peer_probe import MAX_FIRST_FRAME_BYTES, require_supported_release
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, JoinConfig, MemberConfig, ServerConfig, TlsConfig
-from dqlite_py.config.endpoint import TCP_SCHEMES
 from dqlite_py.errors import DqliteError, InvalidSetting, PeerTooOld, StartRefused
-from dqlite_py.journal.datadir import MISSING_MEMBER_FILE, DataDir, MemberIdentity
+from dqlite_py.lib.config import DEFAULT_PEER_URLS, Endpoint, JoinConfig, MemberConfig, ServerConfig, TlsConfig
+from dqlite_py.lib.config.endpoint import TCP_SCHEMES
+from dqlite_py.lib.seams import Network, Random, Stream
+from dqlite_py.lib.system.network import NetworkTls, TcpNetwork
+from dqlite_py.lib.system.tls.contexts import TlsFiles
 from dqlite_py.pb import join_pb2
-from dqlite_py.peers.contract import PeerIdentity
-from dqlite_py.peers.frames import decode_frame_body, read_frame_body
-from dqlite_py.peers.handshake import HANDSHAKE_MAGIC, Handshaker
-from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.replica.contract import Member
-from dqlite_py.seams import Network, Random, Stream
-from dqlite_py.system.network import NetworkTls, TcpNetwork
-from dqlite_py.system.tls.contexts import TlsFiles
+from dqlite_py.replica.journal.datadir import MISSING_MEMBER_FILE, DataDir, MemberIdentity
+from dqlite_py.replica.peers.contract import PeerIdentity
+from dqlite_py.replica.peers.frames import decode_frame_body, read_frame_body
+from dqlite_py.replica.peers.handshake import HANDSHAKE_MAGIC, Handshaker
+from dqlite_py.replica.peers.outbound import peer_url_to_address
 
 REJOIN_TIMEOUT_S = 15.0  # the same as the timeout of a join with --server
 

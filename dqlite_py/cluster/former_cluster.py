@@ -17,13 +17,13 @@ from random import SystemRandom
 from typing import Final
 
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import ServerConfig
 from dqlite_py.errors import AuthenticationFailed, DqliteError, StartRefused
-from dqlite_py.peers.contract import PeerIdentity, TransportLimits
-from dqlite_py.peers.handshake import INCARNATION_BYTES, ConnectionEpoch, Handshaker
-from dqlite_py.peers.outbound import peer_url_to_address
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.seams import Disk, Network, replace_file
 from dqlite_py.replica.contract import ReplicaPort
-from dqlite_py.seams import Disk, Network, replace_file
+from dqlite_py.replica.peers.contract import PeerIdentity, TransportLimits
+from dqlite_py.replica.peers.handshake import INCARNATION_BYTES, ConnectionEpoch, Handshaker
+from dqlite_py.replica.peers.outbound import peer_url_to_address
 
 log = logging.getLogger(__name__)
 

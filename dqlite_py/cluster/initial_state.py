@@ -19,17 +19,23 @@ from typing import Any, TypeVar
 from dqlite_py.cluster.join_protocol import portable_member_record
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import CorruptFile, DiskFailed
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import CLUSTER_ORIGIN_FILE, DISK_ID_FILE, MISSING_MEMBER_FILE, DataDir, MemberIdentity
-from dqlite_py.journal.log_writer import LogStorageLimits
-from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.lib.seams import Disk
 from dqlite_py.raft import ConfState
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import unpack_member
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.datadir import (
+    CLUSTER_ORIGIN_FILE,
+    DISK_ID_FILE,
+    MISSING_MEMBER_FILE,
+    DataDir,
+    MemberIdentity,
+)
+from dqlite_py.replica.journal.log_writer import LogStorageLimits
+from dqlite_py.replica.journal.manifest import LogManifest
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from dqlite_py.replica.startup import bootstrap_manifest, joining_manifest
-from dqlite_py.seams import Disk
 
 T = TypeVar("T")
 

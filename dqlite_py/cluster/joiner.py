@@ -26,17 +26,17 @@ from dqlite_py.cluster.ca_names import is_managed, is_managed_bundle
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailureReason
 from dqlite_py.cluster.join_protocol import JoinNonces, JoinRequest, JoinResponse
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import Endpoint, TlsConfig
-from dqlite_py.config.endpoint import TCP_SCHEMES
 from dqlite_py.errors import AuthenticationFailed, StartRefused
-from dqlite_py.http.grpc.client import HUNG_UP_MESSAGE, call_unary
-from dqlite_py.http.grpc.service import Code, GrpcError
-from dqlite_py.loop.executor import run_in_daemon_thread
+from dqlite_py.lib.config import Endpoint, TlsConfig
+from dqlite_py.lib.config.endpoint import TCP_SCHEMES
+from dqlite_py.lib.http.grpc.client import HUNG_UP_MESSAGE, call_unary
+from dqlite_py.lib.http.grpc.service import Code, GrpcError
+from dqlite_py.lib.loop.executor import run_in_daemon_thread
+from dqlite_py.lib.system.listening import describe_socket_error
+from dqlite_py.lib.system.tls import authority
+from dqlite_py.lib.system.tls.authority import UntrustedServer
+from dqlite_py.lib.system.tls.contexts import PLAINTEXT_PEER_REASONS, TlsFiles
 from dqlite_py.pb import join_pb2
-from dqlite_py.system.listening import describe_socket_error
-from dqlite_py.system.tls import authority
-from dqlite_py.system.tls.authority import UntrustedServer
-from dqlite_py.system.tls.contexts import PLAINTEXT_PEER_REASONS, TlsFiles
 
 log = logging.getLogger(__name__)
 M = TypeVar("M", bound=Message)

@@ -22,7 +22,7 @@ from dqlite_py.cluster import enrollment
 from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.signing import CertificateProfile, PrivateKey, to_pem, witness_profile
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.system.tls.self_signed import key_pem
+from dqlite_py.lib.system.tls.self_signed import key_pem
 
 _LABEL: Final = b"dqlite-py enrollment 1: CA keys"
 _NONCE: Final = bytes(12)  # each cipher key seals one message

@@ -12,7 +12,7 @@ from typing import Final
 
 from dqlite_py.cluster.presence import Branch, Lineage, Presence
 from dqlite_py.errors import CorruptFile, DiskFailed
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.replica.journal.datadir import DataDir
 
 log = logging.getLogger(__name__)
 

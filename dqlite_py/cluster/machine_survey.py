@@ -9,9 +9,9 @@ from functools import partial
 from dqlite_py.cluster.presence import Presence
 from dqlite_py.cluster.survey import Question, Reply, Surveyor, ask_before_tls
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.seams import Network
-from dqlite_py.system.network import TcpNetwork
-from dqlite_py.system.tls.contexts import TlsFiles
+from dqlite_py.lib.seams import Network
+from dqlite_py.lib.system.network import TcpNetwork
+from dqlite_py.lib.system.tls.contexts import TlsFiles
 
 Survey = Callable[[Iterable[str]], list[Reply]]
 """``survey_with_token`` with its credentials."""

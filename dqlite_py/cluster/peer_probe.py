@@ -27,9 +27,10 @@ import msgpack
 from dqlite_py.cluster.canonical import canonical_encode
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import DqliteError, PeerTooOld, StartRefused
-from dqlite_py.peers.contract import PeerIdentity
-from dqlite_py.peers.frames import FrameError, decode_frame_body, encode_frame, read_frame_body
-from dqlite_py.peers.handshake import (
+from dqlite_py.lib.seams import Network, Stream
+from dqlite_py.replica.peers.contract import PeerIdentity
+from dqlite_py.replica.peers.frames import FrameError, decode_frame_body, encode_frame, read_frame_body
+from dqlite_py.replica.peers.handshake import (
     INCARNATION_BYTES,
     LOOKUP_ATTEMPT,
     NONCE_BYTES,
@@ -37,8 +38,7 @@ from dqlite_py.peers.handshake import (
     ConnectionEpoch,
     Handshaker,
 )
-from dqlite_py.peers.outbound import peer_url_to_address
-from dqlite_py.seams import Network, Stream
+from dqlite_py.replica.peers.outbound import peer_url_to_address
 
 PROBE_PROTOCOL_VERSION = 1
 MAX_FIRST_FRAME_BYTES = 4 << 10

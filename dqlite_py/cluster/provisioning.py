@@ -24,12 +24,12 @@ from dqlite_py.cluster.enrollment import ENROLLMENT_TIMEOUT_S, EnrollmentFailed,
 from dqlite_py.cluster.first_start import REMOTE_DIAL_WAIT_S
 from dqlite_py.cluster.signing import CertificateAuthority, CertificateProfile, PrivateKey, to_pem
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
-from dqlite_py.system.listening import unmap_ipv4
-from dqlite_py.system.tls import pem
-from dqlite_py.system.tls.self_signed import key_pem
-from dqlite_py.system.tls.trust import verifying_context
+from dqlite_py.lib.config import Endpoint
+from dqlite_py.lib.system.listening import unmap_ipv4
+from dqlite_py.lib.system.tls import pem
+from dqlite_py.lib.system.tls.self_signed import key_pem
+from dqlite_py.lib.system.tls.trust import verifying_context
 
 MAX_DIALERS = 8
 FIRST_BYTE_TIMEOUT_S = 0.5

@@ -6,8 +6,8 @@ import logging
 from typing import Final
 
 from dqlite_py.cluster.join_protocol import JoinResponse
+from dqlite_py.lib.seams import Clock
 from dqlite_py.pb.admin_pb2 import RefusedJoin
-from dqlite_py.seams import Clock
 
 log = logging.getLogger(__name__)
 

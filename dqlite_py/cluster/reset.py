@@ -21,19 +21,7 @@ from dqlite_py.cluster import ids
 from dqlite_py.cluster.initial_state import load_origin, load_parsed_state_file, store_origin
 from dqlite_py.cluster.presence import LogPosition
 from dqlite_py.errors import CorruptFile, StartRefused
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import (
-    MANIFEST_FILE,
-    RAISE_REVISION_FILE,
-    RESET_FILE,
-    RESET_FLAG_FILE,
-    DataDir,
-    MemberIdentity,
-)
-from dqlite_py.journal.discard_marker import DiscardMarker
-from dqlite_py.journal.log_writer import AppendBatch
-from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.lib.seams import Disk
 from dqlite_py.raft import (
     ConfChange,
     ConfChangeKind,
@@ -53,7 +41,19 @@ from dqlite_py.replica.consensus.member_changes import (
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog
-from dqlite_py.seams import Disk
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.datadir import (
+    MANIFEST_FILE,
+    RAISE_REVISION_FILE,
+    RESET_FILE,
+    RESET_FLAG_FILE,
+    DataDir,
+    MemberIdentity,
+)
+from dqlite_py.replica.journal.discard_marker import DiscardMarker
+from dqlite_py.replica.journal.log_writer import AppendBatch
+from dqlite_py.replica.journal.manifest import LogManifest
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 
 DISCARDED_REASON: Final = (
     "this member was overwriting its outdated data with a snapshot; use another member's newer data, or a backup"

@@ -10,8 +10,8 @@ from dqlite_py.cluster.dismissal import Dismissal, rejoin_command, replace_comma
 from dqlite_py.cluster.lineage import merged
 from dqlite_py.cluster.presence import Lineage, LogPosition, Presence
 from dqlite_py.cluster.rivalry import Relation, may_lack_writes, must_yield, relation
+from dqlite_py.lib.system.escaping import printable
 from dqlite_py.replica.contract import Member
-from dqlite_py.system.escaping import printable
 
 MIN_INTERVAL_S: Final = 2.0
 MAX_INTERVAL_S: Final = 60.0

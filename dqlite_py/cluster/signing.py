@@ -16,7 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, PEER_PAIR, RANDOM_CA_PREFIX, USER_ORG_UNIT, WITNESS_ORG_UNIT
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.system.tls.self_signed import CLOCK_UNSET_BEFORE, subject_alt_names
+from dqlite_py.lib.system.tls.self_signed import CLOCK_UNSET_BEFORE, subject_alt_names
 
 CA_KEY_LABEL = b"dqlite-py authority key 1"
 P256_GROUP_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551

@@ -21,10 +21,10 @@ from dqlite_py.cluster.peer_probe import ProbeKey, derive_probe_key, send_probe
 from dqlite_py.cluster.presence import Presence
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import DqliteError
-from dqlite_py.peers.frames import FrameError
-from dqlite_py.peers.handshake import describe_peer_error
-from dqlite_py.seams import Network
-from dqlite_py.system.local_faults import resolve_in_background, why_cannot_ask
+from dqlite_py.lib.seams import Network
+from dqlite_py.lib.system.local_faults import resolve_in_background, why_cannot_ask
+from dqlite_py.replica.peers.frames import FrameError
+from dqlite_py.replica.peers.handshake import describe_peer_error
 
 CONNECT_TIMEOUT_S: Final = 2.5
 RESPONSE_TIMEOUT_S: Final = 4.0

@@ -12,10 +12,10 @@ from dataclasses import replace
 
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import CorruptFile, StartRefused
-from dqlite_py.journal import token_file
-from dqlite_py.journal.datadir import FORMER_TOKEN_FILE, TOKEN_FILE, DataDir
-from dqlite_py.seams import replace_file
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.lib.seams import replace_file
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.replica.journal import token_file
+from dqlite_py.replica.journal.datadir import FORMER_TOKEN_FILE, TOKEN_FILE, DataDir
 
 
 def load_current_token(directory: str) -> ClusterToken | None:

@@ -19,7 +19,7 @@ from dqlite_py.django.client import DatabaseClient, connection_url
 from dqlite_py.django.creation import DatabaseCreation
 from dqlite_py.django.features import DatabaseFeatures
 from dqlite_py.django.operations import DatabaseOperations
-from dqlite_py.session.settings import LEGACY_TRANSACTION_CONTROL
+from dqlite_py.sql.session.settings import LEGACY_TRANSACTION_CONTROL
 
 # The driver's isolation level for each of Django's transaction modes, while the program has turned autocommit off.
 ISOLATION_LEVEL_BY_MODE: Final = {"DEFERRED": "SERIALIZABLE", "EXCLUSIVE": "IMMEDIATE", "IMMEDIATE": "IMMEDIATE"}

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from django.db.backends.base.client import BaseDatabaseClient
 
-from dqlite_py.session.settings import Settings
+from dqlite_py.sql.session.settings import Settings
 
 _FLAGS: Final = {"cafile": "--cacert", "certfile": "--cert", "keyfile": "--key"}
 _HAS_PORT: Final = re.compile(r"([^:]+|\[[^]]*\]):\d+")

@@ -11,10 +11,10 @@ from django.db.backends.base.creation import BaseDatabaseCreation
 
 import dqlite_py.client
 from dqlite_py.client.network import open_session
-from dqlite_py.session import admin
-from dqlite_py.session.failover import FailoverClient
-from dqlite_py.session.settings import Settings
-from dqlite_py.session.transport import run_blocking
+from dqlite_py.sql.session import admin
+from dqlite_py.sql.session.failover import FailoverClient
+from dqlite_py.sql.session.settings import Settings
+from dqlite_py.sql.session.transport import run_blocking
 
 
 class DatabaseCreation(BaseDatabaseCreation):

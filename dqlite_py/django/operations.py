@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from django.db.backends.sqlite3 import operations
 
-from dqlite_py.sqltext import fold_case
+from dqlite_py.lib.sqltext import fold_case
 
 # The limit for the values of one statement. By default, servers accept requests of 1.5 MiB.
 _MAX_VALUES_BYTES: Final = 512 << 10

@@ -13,10 +13,7 @@ from functools import partial
 from typing import Any
 
 from dqlite_py.errors import InvariantBroken
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.journal.log_writer import LogStorageLimits
-from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerIdentity, TransportLimits, VersionRange
-from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.lib.seams import Clock, Disk, Network, Random, WorkerFactory
 from dqlite_py.raft import RawNode, Snapshot
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
@@ -46,6 +43,8 @@ from dqlite_py.replica.core.read_index import AppliedIndex, ReadBarrier
 from dqlite_py.replica.health.diagnosis import SelfDiagnosis
 from dqlite_py.replica.health.handoff import SickLeaderHandoff
 from dqlite_py.replica.health.readiness import Readiness
+from dqlite_py.replica.journal.datadir import DataDir
+from dqlite_py.replica.journal.log_writer import LogStorageLimits
 from dqlite_py.replica.members.leader_priority import FITNESS_CALL, HOLD_CALL, PriorityHandoff
 from dqlite_py.replica.members.member_calls import MemberIdFactory, MembershipCalls
 from dqlite_py.replica.members.membership import MembershipChanger
@@ -55,16 +54,17 @@ from dqlite_py.replica.network.links import LINK_PROBE_CALL
 from dqlite_py.replica.network.peer_events import PeerEventHandler
 from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor
 from dqlite_py.replica.network.reachability import PeerView, UnreachablePeers
+from dqlite_py.replica.peers.contract import SUPPORTED_VERSIONS, PeerIdentity, TransportLimits, VersionRange
+from dqlite_py.replica.peers.transport import PeerTransport
+from dqlite_py.replica.sqlite.connections import SQLITE_VERSION
+from dqlite_py.replica.sqlite.extensions import NO_EXTENSIONS, Extensions
+from dqlite_py.replica.sqlite.supervised_query import StartDeadline, no_deadline
 from dqlite_py.replica.startup import RecoveredState, recover_state
 from dqlite_py.replica.storage.database_set import DatabaseSeams
 from dqlite_py.replica.user_databases import UserDatabases
 from dqlite_py.replica.write.leadership import Leadership
 from dqlite_py.replica.write.routing import LeaderRouter
 from dqlite_py.replica.write.space_ledger import SpaceLedger
-from dqlite_py.seams import Clock, Disk, Network, Random, WorkerFactory
-from dqlite_py.sqlite.connections import SQLITE_VERSION
-from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
-from dqlite_py.sqlite.supervised_query import StartDeadline, no_deadline
 from dqlite_py.vfs.files import open_real_file
 
 _CONTEXT_PREFIX_BYTES = 8

@@ -13,10 +13,10 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from dqlite_py.errors import CorruptFile
-from dqlite_py.journal.datadir import EXPORT_DIRECTORY
+from dqlite_py.replica.journal.datadir import EXPORT_DIRECTORY
 
 if TYPE_CHECKING:
-    from dqlite_py.peers.contract import PeerCallResult
+    from dqlite_py.replica.peers.contract import PeerCallResult
 
 
 T = TypeVar("T")

@@ -23,13 +23,13 @@ from dqlite_py.replica.copy.export import AllDatabasesCopy
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, Catalog
 from dqlite_py.replica.core.free_space import SpaceReport
 from dqlite_py.replica.network.extension_match import find_binding_mismatches, find_mismatches
+from dqlite_py.replica.sqlite.connections import SQLITE_VERSION
+from dqlite_py.replica.sqlite.extensions import Extensions, Mismatch
+from dqlite_py.replica.sqlite.integrity import database_problems
+from dqlite_py.replica.sqlite.supervised_query import run_supervised
 from dqlite_py.replica.stats import ReplicaStats
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.write_budget import disk_cost_of, disk_full_error
-from dqlite_py.sqlite.connections import SQLITE_VERSION
-from dqlite_py.sqlite.extensions import Extensions, Mismatch
-from dqlite_py.sqlite.integrity import database_problems
-from dqlite_py.sqlite.supervised_query import run_supervised
 
 T = TypeVar("T")
 

@@ -6,8 +6,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from dqlite_py.errors import StartRefused
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import (
+from dqlite_py.lib.seams import Worker
+from dqlite_py.raft import ConfState
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import Catalog, CatalogHistory, CatalogVersion, StampState
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.datadir import (
     EXPORT_DIRECTORY,
     MANIFEST_FILE,
     REPAIR_DIRECTORY,
@@ -15,17 +21,11 @@ from dqlite_py.journal.datadir import (
     TEMPORARY_DIRECTORY,
     DataDir,
 )
-from dqlite_py.journal.log_writer import LogStorageLimits
-from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.raft import ConfState
-from dqlite_py.replica.contract import Member
-from dqlite_py.replica.core import catalog as catalogs
-from dqlite_py.replica.core.catalog import Catalog, CatalogHistory, CatalogVersion, StampState
-from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.journal.log_writer import LogStorageLimits
+from dqlite_py.replica.journal.manifest import LogManifest
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from dqlite_py.replica.storage.database_set import DatabaseSeams, DatabaseSet, require_base_index_committed
 from dqlite_py.replica.storage.partial_transactions import partial_transaction_file_record
-from dqlite_py.seams import Worker
 
 
 @dataclass(frozen=True, slots=True)

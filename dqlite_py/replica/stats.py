@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dqlite_py.peers.contract import PeerCounters
 from dqlite_py.replica.assembly import ReplicaComponents
+from dqlite_py.replica.peers.contract import PeerCounters
 
 
 class ReplicaStats:

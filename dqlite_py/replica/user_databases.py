@@ -30,9 +30,8 @@ from dqlite_py.errors import (
     RequestTimeout,
     TooManyDatabases,
 )
-from dqlite_py.journal.datadir import EXPORT_DIRECTORY
-from dqlite_py.loop.deadlines import require_time_left
-from dqlite_py.loop.promise import Promise
+from dqlite_py.lib.loop.deadlines import require_time_left
+from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import DatabaseCopy, DatabaseStatus, SqlConnection, StateMachine
 from dqlite_py.replica.copy.export import DatabaseExporter
@@ -40,6 +39,9 @@ from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.owned_tasks import FileWorker
+from dqlite_py.replica.journal.datadir import EXPORT_DIRECTORY
+from dqlite_py.replica.sqlite.read_snapshots import ReadSnapshot, SnapshotMemory
+from dqlite_py.replica.sqlite.readers import ReadCancellation, current_cancellation
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.storage.scratch import ScratchDirectory
@@ -48,8 +50,6 @@ from dqlite_py.replica.write.leadership import Leadership
 from dqlite_py.replica.write.pipeline import WritePipeline
 from dqlite_py.replica.write.routing import LeaderRouter
 from dqlite_py.replica.write.write_lock import InteractiveTransaction
-from dqlite_py.sqlite.read_snapshots import ReadSnapshot, SnapshotMemory
-from dqlite_py.sqlite.readers import ReadCancellation, current_cancellation
 from dqlite_py.vfs.file_header import empty_database_image
 
 T = TypeVar("T")

@@ -16,13 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgpack
 
 from dqlite_py.errors import DiskFull, DqliteError, NoLeader, NotLeader, StartRefused
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import MANIFEST_FILE, DataDir
-from dqlite_py.journal.log_writer import LogStorageLimits
-from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.peers.contract import PeerCallResult, PeerIdentity, TransportLimits
-from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.lib.seams import Clock, Disk, Network, Random, Worker, WorkerFactory
 from dqlite_py.raft import (
     ConfChange,
     Entry,
@@ -53,13 +47,19 @@ from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import FileWorker
 from dqlite_py.replica.core.read_index import AppliedIndex
 from dqlite_py.replica.health.diagnosis import SelfDiagnosis
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.datadir import MANIFEST_FILE, DataDir
+from dqlite_py.replica.journal.log_writer import LogStorageLimits
+from dqlite_py.replica.journal.manifest import LogManifest
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from dqlite_py.replica.network.addresses import PeerUrlPublisher
 from dqlite_py.replica.network.discovery import PeerAddressDiscovery
 from dqlite_py.replica.network.links import LINK_PROBE_CALL
 from dqlite_py.replica.network.peer_events import PeerEventHandler
 from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor
 from dqlite_py.replica.network.reachability import PeerView, UnreachablePeers
-from dqlite_py.seams import Clock, Disk, Network, Random, Worker, WorkerFactory
+from dqlite_py.replica.peers.contract import PeerCallResult, PeerIdentity, TransportLimits
+from dqlite_py.replica.peers.transport import PeerTransport
 
 if TYPE_CHECKING:
     from dqlite_py.replica.storage.hosted_database import HostedDatabase

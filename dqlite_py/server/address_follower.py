@@ -11,16 +11,16 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Final
 
-from dqlite_py.config import Endpoint, ServerConfig
-from dqlite_py.config.data_directory import ADDRESS_FILE, followed_address
-from dqlite_py.config.settings import MemberConfig
 from dqlite_py.errors import StartRefused, classify_disk_error
+from dqlite_py.lib.config import Endpoint, ServerConfig
+from dqlite_py.lib.config.data_directory import ADDRESS_FILE, followed_address
+from dqlite_py.lib.config.settings import MemberConfig
+from dqlite_py.lib.seams import Disk, delay_to_next_multiple, replace_file
+from dqlite_py.lib.system.interfaces import Network, NetworkChanges, read_network
+from dqlite_py.lib.system.network import TcpNetwork
 from dqlite_py.replica.network.addresses import PeerUrlPublisher
-from dqlite_py.seams import Disk, delay_to_next_multiple, replace_file
 from dqlite_py.server.address_tracker import AddressTracker, next_address
 from dqlite_py.server.tls import ServerTls
-from dqlite_py.system.interfaces import Network, NetworkChanges, read_network
-from dqlite_py.system.network import TcpNetwork
 
 log = logging.getLogger(__name__)
 

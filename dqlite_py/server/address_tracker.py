@@ -6,10 +6,10 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
-from dqlite_py.config.settings import MemberConfig
 from dqlite_py.errors import StartRefused
-from dqlite_py.system.address_choice import choose_address, confirmed_address, is_external
-from dqlite_py.system.interfaces import Address, Interface, Network
+from dqlite_py.lib.config.settings import MemberConfig
+from dqlite_py.lib.system.address_choice import choose_address, confirmed_address, is_external
+from dqlite_py.lib.system.interfaces import Address, Interface, Network
 
 FLOATING_GRACE_S: Final = 30.0  # a lease often returns within this time, and each move restarts k3s
 

@@ -9,17 +9,23 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from dqlite_py.backup import storage
-from dqlite_py.backup.claims import CLAIM_POLL_INTERVAL_S, RUN_EXPIRY_S, MarkerObserver, clean_stop_path, is_run_marker
-from dqlite_py.backup.inventory import BackupInventory, BackupLister
+from dqlite_py.backup.formats.inventory import BackupInventory, BackupLister
 from dqlite_py.backup.newest import TimelineCopy, find_newest, is_empty, restore_advice
-from dqlite_py.backup.restore import RestoreSource, StagedDatabases
-from dqlite_py.backup.s3 import is_s3_url
-from dqlite_py.backup.s3_client import STALL_TIMEOUT_S, trust_endpoint
-from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.backup.targets import NewestUnreachable, RecoveryTarget
-from dqlite_py.backup.threads import run_in_backup_thread
-from dqlite_py.config import ServerConfig
+from dqlite_py.backup.restore.new_cluster import RestoreSource, StagedDatabases
+from dqlite_py.backup.restore.targets import NewestUnreachable, RecoveryTarget
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.files import SnapshotRefused
+from dqlite_py.backup.storage.s3 import is_s3_url
+from dqlite_py.backup.storage.s3_client import STALL_TIMEOUT_S, trust_endpoint
+from dqlite_py.backup.storage.threads import run_in_backup_thread
+from dqlite_py.backup.tasks.claims import (
+    CLAIM_POLL_INTERVAL_S,
+    RUN_EXPIRY_S,
+    MarkerObserver,
+    clean_stop_path,
+    is_run_marker,
+)
+from dqlite_py.lib.config import ServerConfig
 from dqlite_py.server.restore_source import restore_identities
 
 MIRROR_TIMEOUT_S: Final = 30.0  # without progress in the listing of a directory

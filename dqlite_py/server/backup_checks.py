@@ -9,14 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dqlite_py.backup import encryption, storage
-from dqlite_py.backup.s3 import is_s3_url
-from dqlite_py.backup.storage import FileMissing, SnapshotRefused
-from dqlite_py.config import ServerConfig
-from dqlite_py.config.data_directory import default_snapshot_directory
+from dqlite_py.backup.storage import encryption
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.files import FileMissing, SnapshotRefused
+from dqlite_py.backup.storage.s3 import is_s3_url
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.config.data_directory import default_snapshot_directory
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.replica.journal.datadir import DataDir
 
 
 def require_valid_backup_settings(config: ServerConfig) -> None:

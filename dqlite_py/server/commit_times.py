@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from dqlite_py.kv.commands import decode_kv_metadata
+from dqlite_py.etcd.kv.commands import decode_kv_metadata
 from dqlite_py.pb.restore_pb2 import ReadHistoryResponse
 from dqlite_py.raft import EntryKind, LogCompacted
 from dqlite_py.replica.core import entries

@@ -5,7 +5,7 @@ databases), or the reverse.
 from __future__ import annotations
 
 from dqlite_py.errors import StartRefused
-from dqlite_py.journal.datadir import WITNESS_FILE, DataDir
+from dqlite_py.replica.journal.datadir import WITNESS_FILE, DataDir
 
 
 def require_datadir_kind(datadir: DataDir, *, witness: bool) -> None:

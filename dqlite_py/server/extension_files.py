@@ -9,9 +9,9 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from dqlite_py import sqltext
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.sqlite.extensions import DIGEST_PREFIX, Extension, Extensions, describe_extension
+from dqlite_py.lib import sqltext
+from dqlite_py.replica.sqlite.extensions import DIGEST_PREFIX, Extension, Extensions, describe_extension
 
 SETTING: Final = "sql-extension"
 MAX_EXTENSIONS: Final = 16  # their names and versions must fit into a peer handshake

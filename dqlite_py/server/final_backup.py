@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dqlite_py.backup.storage import WRITE_PROGRESS, Overtaken, SnapshotRefused
+from dqlite_py.backup.storage.files import WRITE_PROGRESS, Overtaken, SnapshotRefused
 
 log = logging.getLogger(__name__)
 

@@ -7,14 +7,14 @@ from dataclasses import replace
 
 from dqlite_py.cluster.survey import Surveyor, ask_as_peer, ask_before_tls
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import Endpoint
-from dqlite_py.config.settings import MemberConfig
+from dqlite_py.lib.config import Endpoint
+from dqlite_py.lib.config.settings import MemberConfig
+from dqlite_py.lib.seams import Network
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.lib.system.network import TcpNetwork
 from dqlite_py.replica.network.discovery import load_lookup_urls
-from dqlite_py.seams import Network
 from dqlite_py.server.address_follower import INTERFACE_FILE
 from dqlite_py.server.tls import ServerTls
-from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.network import TcpNetwork
 
 
 def member_surveyor(token: ClusterToken, tls: ServerTls, network: Network) -> Surveyor:

@@ -6,15 +6,15 @@ import os
 import re
 from contextlib import suppress
 
-from dqlite_py.config import ServerConfig
-from dqlite_py.config.inheritance import K3S_VERSION_FILE, PUBLIC_VARIABLES, Offer, find_k3s_release
 from dqlite_py.errors import DqliteError
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.config.inheritance import K3S_VERSION_FILE, PUBLIC_VARIABLES, Offer, find_k3s_release
 
 
 def read_offer(config: ServerConfig) -> Offer:
     """Return the offer. It does not access the backup destinations, which may hang."""
-    from dqlite_py.backup.encryption import PLAINTEXT, parse_recipients  # a witness does not need these modules
-    from dqlite_py.backup.mounts import recorded_mount_points
+    from dqlite_py.backup.storage.encryption import PLAINTEXT, parse_recipients  # a witness does not need these modules
+    from dqlite_py.backup.storage.mounts import recorded_mount_points
 
     flags, release = dict(config.inheritable_flags), ""
     if flags.get("snapshot-recipients"):
@@ -35,7 +35,7 @@ def _backup_mounts(config: ServerConfig) -> list[str]:
     """This process's own table would list the mounts of its sandbox."""
     from pathlib import Path  # a server starts without these modules
 
-    from dqlite_py.system.mount_table import innermost, mount_points
+    from dqlite_py.lib.system.mount_table import innermost, mount_points
 
     points, places = mount_points("/proc/1/mounts"), (config.snapshots.directory, config.snapshots.mirror)
     found = {innermost(points, Path(place)) for place in places} - {innermost(points, Path(config.member.data_dir))}

@@ -9,38 +9,38 @@ from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Generic, TypeVar
 from urllib.parse import urlsplit
 
-from dqlite_py.api import metrics_binding
-from dqlite_py.api.dispatch import CallInstrumentation
-from dqlite_py.api.gateway import JsonGateway
-from dqlite_py.api.health_pages import HealthPages
-from dqlite_py.api.hrana.paths import CANCEL_CALL, FORWARD_CALL, is_hrana_path
-from dqlite_py.api.http_auth import HttpAuthenticator
-from dqlite_py.api.listeners import REQUEST_OVERHEAD_BYTES, ClientPortServer, HttpServer
-from dqlite_py.api.metrics_binding import ServerCounters
-from dqlite_py.api.routes import Route
-from dqlite_py.api.sql_http.paths import is_sql_path
-from dqlite_py.api.web import PathHandler, WebApp
-from dqlite_py.auth.service import AuthService
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import Endpoint, ServerConfig
 from dqlite_py.errors import PeerUnreachable, StartRefused
-from dqlite_py.http.web import BodyReadError, WebHandler, WebRequest, WebResponse
-from dqlite_py.journal.datadir import EXPORT_DIRECTORY
-from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.loop.executor import run_in_daemon_thread
-from dqlite_py.loop.shield import shielded
-from dqlite_py.metrics.registry import MetricsRegistry
+from dqlite_py.etcd.auth.service import AuthService
+from dqlite_py.etcd.kv.machine import EtcdStateMachine
+from dqlite_py.lib.config import Endpoint, ServerConfig
+from dqlite_py.lib.http.web import BodyReadError, WebHandler, WebRequest, WebResponse
+from dqlite_py.lib.loop.executor import run_in_daemon_thread
+from dqlite_py.lib.loop.shield import shielded
+from dqlite_py.lib.metrics.registry import MetricsRegistry
+from dqlite_py.replica.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.replica.replica import Replica
+from dqlite_py.server.api import metrics_binding
+from dqlite_py.server.api.dispatch import CallInstrumentation
+from dqlite_py.server.api.gateway import JsonGateway
+from dqlite_py.server.api.health_pages import HealthPages
+from dqlite_py.server.api.hrana.paths import CANCEL_CALL, FORWARD_CALL, is_hrana_path
+from dqlite_py.server.api.http_auth import HttpAuthenticator
+from dqlite_py.server.api.listeners import REQUEST_OVERHEAD_BYTES, ClientPortServer, HttpServer
+from dqlite_py.server.api.metrics_binding import ServerCounters
+from dqlite_py.server.api.routes import Route
+from dqlite_py.server.api.sql_http.paths import is_sql_path
+from dqlite_py.server.api.web import PathHandler, WebApp
 from dqlite_py.server.proxy_link import ProxyLink
 from dqlite_py.server.proxy_reports import ProxyReportHandler
 from dqlite_py.server.services import ServerServices
+from dqlite_py.server.status.contract import StatusDependencies
+from dqlite_py.server.status.site import StatusSite
 from dqlite_py.server.tls import ServerTls
-from dqlite_py.status.contract import StatusDependencies
-from dqlite_py.status.site import StatusSite
 
 if TYPE_CHECKING:
-    from dqlite_py.api.hrana.handler import HranaHandler
-    from dqlite_py.api.sql_http.handler import SqlHttpHandler
+    from dqlite_py.server.api.hrana.handler import HranaHandler
+    from dqlite_py.server.api.sql_http.handler import SqlHttpHandler
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -106,7 +106,7 @@ class LazySqlHttpHandler(PathHandler):
 
 
 def _import_sql_http() -> type[SqlHttpHandler]:
-    from dqlite_py.api.sql_http.handler import SqlHttpHandler
+    from dqlite_py.server.api.sql_http.handler import SqlHttpHandler
 
     return SqlHttpHandler
 
@@ -152,7 +152,7 @@ class LazyHranaHandler(PathHandler):
 
 
 def _import_hrana() -> type[HranaHandler]:
-    from dqlite_py.api.hrana.handler import HranaHandler
+    from dqlite_py.server.api.hrana.handler import HranaHandler
 
     return HranaHandler
 

@@ -9,10 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from dqlite_py.http.acceptor import ACCEPT_BATCH_SIZE, ACCEPT_RETRY_S
-from dqlite_py.replica.replica import Replica
-from dqlite_py.server.proxy_reports import report_of
-from dqlite_py.system.handoff import (
+from dqlite_py.lib.http.acceptor import ACCEPT_BATCH_SIZE, ACCEPT_RETRY_S
+from dqlite_py.lib.system.handoff import (
     CONNECTIONS_MESSAGE,
     MAX_DESCRIPTORS,
     REPORT_INTERVAL_S,
@@ -22,6 +20,8 @@ from dqlite_py.system.handoff import (
     is_same_user,
     shut_down,
 )
+from dqlite_py.replica.replica import Replica
+from dqlite_py.server.proxy_reports import report_of
 
 log = logging.getLogger(__name__)
 

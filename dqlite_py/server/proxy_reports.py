@@ -7,12 +7,12 @@ import json
 from collections.abc import Callable, Collection
 from typing import Final
 
-from dqlite_py.api.web import JSON_CONTENT_TYPE, PageResponse, error_page, send_page
 from dqlite_py.cluster.ca_names import SERVER_PAIR
 from dqlite_py.errors import DqliteError
-from dqlite_py.http.web import WebRequest, WebResponse
+from dqlite_py.lib.http.web import WebRequest, WebResponse
+from dqlite_py.lib.system.handoff import MAX_MESSAGE_BYTES, REPORT_PATH, Report
 from dqlite_py.replica.replica import Replica
-from dqlite_py.system.handoff import MAX_MESSAGE_BYTES, REPORT_PATH, Report
+from dqlite_py.server.api.web import JSON_CONTENT_TYPE, PageResponse, error_page, send_page
 
 READ_TIMEOUT_S: Final = 1.0
 

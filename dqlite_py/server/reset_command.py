@@ -9,21 +9,21 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 
-from dqlite_py.backup.manifest import format_utc
-from dqlite_py.backup.side_effects import describe_reset, external_access_of_stopped_member
+from dqlite_py.backup.formats.manifest import format_utc
+from dqlite_py.backup.restore.side_effects import describe_reset, external_access_of_stopped_member
 from dqlite_py.cluster import reset as resets
 from dqlite_py.cluster.presence import LogPosition
 from dqlite_py.cluster.reset import SurvivingMember
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import ServerConfig
 from dqlite_py.errors import StartRefused
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.seams import Disk
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.seams import Disk
+from dqlite_py.lib.system import audit
+from dqlite_py.replica.journal.datadir import DataDir
 from dqlite_py.server.log_mtime import preserve_log_mtime
 from dqlite_py.server.reset_safety import MemberProbeResult, ProbeOutcome, reset_refusal_reason
 from dqlite_py.server.reset_survey import ResetSurvey
 from dqlite_py.server.tls import ServerTls
-from dqlite_py.system import audit
 
 
 def _report_lines(

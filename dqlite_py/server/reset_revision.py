@@ -12,9 +12,9 @@ from typing import Final
 
 from dqlite_py.cluster import reset
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
-from dqlite_py.journal.datadir import RAISE_REVISION_FILE, DataDir
-from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.etcd.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2
+from dqlite_py.replica.journal.datadir import RAISE_REVISION_FILE, DataDir
 from dqlite_py.replica.replica import Replica
 
 _RETRY_DELAY_S: Final = 1.0

@@ -15,17 +15,17 @@ from dqlite_py.cluster.lineage import lineage_after_reset, load_lineage, store_l
 from dqlite_py.cluster.presence import LogPosition, Presence, own_process_id
 from dqlite_py.cluster.survey import Reply, locate
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import ServerConfig
 from dqlite_py.errors import CorruptFile, DqliteError, InvalidSetting, PeerTooOld, StartRefused
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.peers.contract import PeerIdentity, TransportLimits
-from dqlite_py.peers.frames import FrameKind, decode_error, decode_frame_body, encode_frame, read_frame_body
-from dqlite_py.peers.handshake import INCARNATION_BYTES, ConnectionEpoch, Handshaker, describe_peer_error
-from dqlite_py.peers.outbound import peer_url_to_address
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.seams import Stream
 from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.consensus.log_extent import LogIndexRange
 from dqlite_py.replica.contract import Member
-from dqlite_py.seams import Stream
+from dqlite_py.replica.journal.datadir import DataDir
+from dqlite_py.replica.peers.contract import PeerIdentity, TransportLimits
+from dqlite_py.replica.peers.frames import FrameKind, decode_error, decode_frame_body, encode_frame, read_frame_body
+from dqlite_py.replica.peers.handshake import INCARNATION_BYTES, ConnectionEpoch, Handshaker, describe_peer_error
+from dqlite_py.replica.peers.outbound import peer_url_to_address
 from dqlite_py.server import known_places
 from dqlite_py.server.reset_safety import (
     MemberProbeResult,

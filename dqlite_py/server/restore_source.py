@@ -5,14 +5,15 @@ from __future__ import annotations
 import logging
 import os
 
-from dqlite_py.backup import s3, storage
-from dqlite_py.backup.encryption import AgeIdentities, load_identities
-from dqlite_py.backup.restore import RestoreSource
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.backup.time_input import describe_moment, parse_time
-from dqlite_py.config import ServerConfig
-from dqlite_py.config.data_directory import default_snapshot_directory
+from dqlite_py.backup.restore.new_cluster import RestoreSource
+from dqlite_py.backup.restore.targets import RecoveryTarget
+from dqlite_py.backup.restore.time_input import describe_moment, parse_time
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage import s3
+from dqlite_py.backup.storage.encryption import AgeIdentities, load_identities
 from dqlite_py.errors import InvalidSetting
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.config.data_directory import default_snapshot_directory
 
 log = logging.getLogger(__name__)
 

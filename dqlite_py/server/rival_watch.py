@@ -15,14 +15,14 @@ from dqlite_py.cluster.presence import LogPosition, Presence, own_process_id
 from dqlite_py.cluster.rival_tracker import MIN_INTERVAL_S, Conflict, RivalTracker, Surroundings
 from dqlite_py.cluster.rivalry import compare_logs
 from dqlite_py.cluster.survey import Surveyor
-from dqlite_py.config import ServerConfig
-from dqlite_py.config.data_directory import last_peer_urls
-from dqlite_py.crc32 import crc32
 from dqlite_py.errors import DiskFailed
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.config.data_directory import last_peer_urls
+from dqlite_py.lib.crc32 import crc32
+from dqlite_py.lib.seams import delay_to_next_multiple
 from dqlite_py.raft import EntryKind, RawNode
+from dqlite_py.replica.journal.datadir import DataDir
 from dqlite_py.replica.network.reachability import PeerView
-from dqlite_py.seams import delay_to_next_multiple
 from dqlite_py.server.known_places import stored_lookup_urls, virtual_ip_urls
 
 log = logging.getLogger(__name__)

@@ -11,29 +11,29 @@ import time
 from collections.abc import Iterator, Sequence
 from hashlib import sha256
 
-from dqlite_py.backup import rollback
-from dqlite_py.backup.manifest import format_utc
-from dqlite_py.backup.restore import Carryover, StagedDatabases
-from dqlite_py.backup.rollback import InPlaceRestoreRecord
-from dqlite_py.backup.side_effects import ExternalAccess, external_access_of_stopped_member
-from dqlite_py.backup.snapshot_file import SnapshotManifest
+from dqlite_py.backup.formats.manifest import format_utc
+from dqlite_py.backup.formats.snapshot_file import SnapshotManifest
+from dqlite_py.backup.restore import rollback
+from dqlite_py.backup.restore.new_cluster import Carryover, StagedDatabases
+from dqlite_py.backup.restore.rollback import InPlaceRestoreRecord
+from dqlite_py.backup.restore.side_effects import ExternalAccess, external_access_of_stopped_member
 from dqlite_py.cluster import ids
 from dqlite_py.cluster import reset as resets
 from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, founder_state, load_origin
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import ServerConfig
 from dqlite_py.errors import CorruptFile, StartRefused
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.seams import Disk
+from dqlite_py.lib.system import audit
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
-from dqlite_py.seams import Disk
+from dqlite_py.replica.journal.datadir import DataDir
 from dqlite_py.server.log_mtime import preserve_log_mtime
 from dqlite_py.server.reset_command import describe_replaced
 from dqlite_py.server.reset_safety import member_label, rollback_refusal_reason
 from dqlite_py.server.reset_survey import ResetSurvey
 from dqlite_py.server.restore_source import build_restore_source, destinations
 from dqlite_py.server.tls import ServerTls
-from dqlite_py.system import audit
 
 log = logging.getLogger(__name__)
 

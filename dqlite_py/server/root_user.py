@@ -6,12 +6,12 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from dqlite_py.auth.refusals import UserAlreadyExists
-from dqlite_py.auth.service import AuthService
-from dqlite_py.auth.state import ROOT_NAME
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
+from dqlite_py.etcd.auth.refusals import UserAlreadyExists
+from dqlite_py.etcd.auth.service import AuthService
+from dqlite_py.etcd.auth.state import ROOT_NAME
+from dqlite_py.lib.system import audit
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.system import audit
 
 log = logging.getLogger(__name__)
 

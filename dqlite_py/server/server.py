@@ -13,23 +13,29 @@ from functools import partial
 from random import SystemRandom
 from typing import Any
 
-from dqlite_py.api.error_codes import grpc_status_of
-from dqlite_py.api.metrics_binding import ServerCounters
 from dqlite_py.cluster import ids
 from dqlite_py.cluster.dismissal import DISMISSAL_FILE, Dismissal, load_dismissal
 from dqlite_py.cluster.enrollment_service import RunningMemberInfo
 from dqlite_py.cluster.former_cluster import FormerClusterRecorder, may_create_cluster_alone
-from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
-from dqlite_py.config.settings import UNNAMED_PORTS_MESSAGE
 from dqlite_py.errors import DqliteError, Fatal, StartRefused
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.etcd.kv.machine import EtcdStateMachine
+from dqlite_py.lib.config import DEFAULT_PEER_URLS, ServerConfig
+from dqlite_py.lib.config.settings import UNNAMED_PORTS_MESSAGE
+from dqlite_py.lib.seams import Disk
+from dqlite_py.lib.system import open_files
+from dqlite_py.lib.system.clock import SystemClock
+from dqlite_py.lib.system.disk import SyncTimingDisk
+from dqlite_py.lib.system.network import TcpNetwork
+from dqlite_py.lib.system.threads import ThreadWorkerFactory
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.journal.datadir import DataDir
 from dqlite_py.replica.replica import Replica
-from dqlite_py.seams import Disk
+from dqlite_py.replica.sqlite.extensions import Extensions
 from dqlite_py.server.address_follower import AddressFollower
+from dqlite_py.server.api.error_codes import grpc_status_of
+from dqlite_py.server.api.metrics_binding import ServerCounters
 from dqlite_py.server.extension_files import load_extensions
 from dqlite_py.server.final_backup import FinalBackup
 from dqlite_py.server.known_places import member_surveyor, stored_link_interface
@@ -39,16 +45,10 @@ from dqlite_py.server.rival_watch import RivalWatch, report_dismissal
 from dqlite_py.server.root_user import ensure_authentication
 from dqlite_py.server.services import ServerServices
 from dqlite_py.server.startup import MemberStartupResult, open_or_join_cluster
-from dqlite_py.sql.extension_monitor import log_mismatches
-from dqlite_py.sql.limits import CpuDeadline
-from dqlite_py.sql.machine import SqlMachine
-from dqlite_py.sql.watchdog import default_memory_budget_bytes
-from dqlite_py.sqlite.extensions import Extensions
-from dqlite_py.system import open_files
-from dqlite_py.system.clock import SystemClock
-from dqlite_py.system.disk import SyncTimingDisk
-from dqlite_py.system.network import TcpNetwork
-from dqlite_py.system.threads import ThreadWorkerFactory
+from dqlite_py.sql.service.extension_monitor import log_mismatches
+from dqlite_py.sql.service.limits import CpuDeadline
+from dqlite_py.sql.service.machine import SqlMachine
+from dqlite_py.sql.service.watchdog import default_memory_budget_bytes
 from dqlite_py.version import PRODUCT_VERSION
 
 log = logging.getLogger(__name__)

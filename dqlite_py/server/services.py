@@ -11,7 +11,38 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from dqlite_py.api import (
+from dqlite_py.backup.tasks.health import BackupHealth
+from dqlite_py.backup.tasks.saver import SnapshotSaver
+from dqlite_py.cluster.admission import JoinService, PeerProbeService
+from dqlite_py.cluster.first_start import has_mutual_peer_tls
+from dqlite_py.cluster.promotion import LearnerPromoter
+from dqlite_py.errors import StartRefused
+from dqlite_py.etcd.auth.bearer_tokens import BearerTokens
+from dqlite_py.etcd.auth.passwords import PasswordHasher
+from dqlite_py.etcd.auth.service import AuthService
+from dqlite_py.etcd.auth.strangers import Strangers
+from dqlite_py.etcd.auth.tokens import SimpleTokens, TokenProvider
+from dqlite_py.etcd.kv import compactor
+from dqlite_py.etcd.kv.hashkv import CorruptionChecker
+from dqlite_py.etcd.kv.machine import EtcdStateMachine
+from dqlite_py.etcd.kv.maintenance import KeyspaceMaintenance
+from dqlite_py.etcd.kv.quota import StorageQuota
+from dqlite_py.etcd.kv.restore_service import KeyRestoreService
+from dqlite_py.etcd.kv.service import AuthCommandWriter, KvService
+from dqlite_py.etcd.kv.shrinker import AutoShrinker
+from dqlite_py.etcd.kv.usage import UsageScanner
+from dqlite_py.etcd.lease.service import LeaseService, LeaseStore
+from dqlite_py.etcd.watch.history import HistoryReader
+from dqlite_py.etcd.watch.hub import WatchHub, WatchLimits
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.config.settings import UNNAMED_PORTS_MESSAGE
+from dqlite_py.lib.system import k3s_runs
+from dqlite_py.lib.system.tls.expiry import ExpiryMonitor
+from dqlite_py.replica.assembly import ReplicaSeams
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.journal.datadir import DataDir
+from dqlite_py.replica.replica import Replica
+from dqlite_py.server.api import (
     admin,
     auth,
     bearer_tokens,
@@ -28,57 +59,26 @@ from dqlite_py.api import (
     watch,
     webhooks,
 )
-from dqlite_py.api.gate import AccessGate
-from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.listeners import REQUEST_OVERHEAD_BYTES
-from dqlite_py.api.routes import Route, routes_by_path
-from dqlite_py.api.watch import WatchAuthorizer
-from dqlite_py.auth.bearer_tokens import BearerTokens
-from dqlite_py.auth.passwords import PasswordHasher
-from dqlite_py.auth.service import AuthService
-from dqlite_py.auth.strangers import Strangers
-from dqlite_py.auth.tokens import SimpleTokens, TokenProvider
-from dqlite_py.backup.health import BackupHealth
-from dqlite_py.backup.saver import SnapshotSaver
-from dqlite_py.cluster.admission import JoinService, PeerProbeService
-from dqlite_py.cluster.first_start import has_mutual_peer_tls
-from dqlite_py.cluster.promotion import LearnerPromoter
-from dqlite_py.config import ServerConfig
-from dqlite_py.config.settings import UNNAMED_PORTS_MESSAGE
-from dqlite_py.errors import StartRefused
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.kv import compactor
-from dqlite_py.kv.hashkv import CorruptionChecker
-from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.kv.maintenance import KeyspaceMaintenance
-from dqlite_py.kv.quota import StorageQuota
-from dqlite_py.kv.restore_service import KeyRestoreService
-from dqlite_py.kv.service import AuthCommandWriter, KvService
-from dqlite_py.kv.shrinker import AutoShrinker
-from dqlite_py.kv.usage import UsageScanner
-from dqlite_py.lease.service import LeaseService, LeaseStore
-from dqlite_py.replica.assembly import ReplicaSeams
-from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.replica.replica import Replica
+from dqlite_py.server.api.gate import AccessGate
+from dqlite_py.server.api.header import HeaderFiller
+from dqlite_py.server.api.listeners import REQUEST_OVERHEAD_BYTES
+from dqlite_py.server.api.routes import Route, routes_by_path
+from dqlite_py.server.api.watch import WatchAuthorizer
 from dqlite_py.server.commit_times import add_commit_times
 from dqlite_py.server.reset_revision import raise_revision_after_reset
 from dqlite_py.server.rival_watch import RivalWatch
 from dqlite_py.server.startup import MemberStartupResult
-from dqlite_py.sql.data_age import DataAge
-from dqlite_py.sql.keyspace import KeyspaceTables
-from dqlite_py.sql.limits import SqlTimeLimits
-from dqlite_py.sql.service import SqlService
-from dqlite_py.status.site import make_lazy_overview_collector
-from dqlite_py.system import k3s_runs
-from dqlite_py.system.tls.expiry import ExpiryMonitor
+from dqlite_py.server.status.site import make_lazy_overview_collector
+from dqlite_py.sql.service.data_age import DataAge
+from dqlite_py.sql.service.keyspace import KeyspaceTables
+from dqlite_py.sql.service.limits import SqlTimeLimits
+from dqlite_py.sql.service.service import SqlService
+from dqlite_py.sql.webhooks.service import WebhookService
 from dqlite_py.version import CLUSTER_VERSION, PRODUCT_VERSION
-from dqlite_py.watch.history import HistoryReader
-from dqlite_py.watch.hub import WatchHub, WatchLimits
-from dqlite_py.webhooks.service import WebhookService
 
 if TYPE_CHECKING:
-    from dqlite_py.auth.jwt_tokens import SigningKeys
-    from dqlite_py.backup.service import BackupService
+    from dqlite_py.backup.tasks.service import BackupService
+    from dqlite_py.etcd.auth.jwt_tokens import SigningKeys
 
 
 class ServerServices:
@@ -151,7 +151,7 @@ class ServerServices:
         tokens: TokenProvider
         if settings.jwt is not None:
             # Imported late: it takes 9 MB of memory.
-            from dqlite_py.auth.jwt_tokens import JwtTokens
+            from dqlite_py.etcd.auth.jwt_tokens import JwtTokens
 
             assert signing is not None  # unusable keys have already failed the start
             tokens = JwtTokens(signing, ttl_s=settings.jwt.ttl_s, wall_s=clock.wall_s)
@@ -329,7 +329,7 @@ class ServerServices:
         plan = self._config.snapshots
         if plan.schedule or plan.archive_interval_s:
             # Imported late to keep the start fast.
-            from dqlite_py.backup.service import BackupService
+            from dqlite_py.backup.tasks.service import BackupService
 
             self._backup = BackupService(
                 self._replica,

@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from dqlite_py.backup import restore, rollback
-from dqlite_py.backup.restore import Carryover, RestoreSource, StagedDatabases
-from dqlite_py.backup.side_effects import describe_restore
-from dqlite_py.backup.threads import run_in_backup_thread
+from dqlite_py.backup.restore import new_cluster as restore
+from dqlite_py.backup.restore import rollback
+from dqlite_py.backup.restore.new_cluster import Carryover, RestoreSource, StagedDatabases
+from dqlite_py.backup.restore.side_effects import describe_restore
+from dqlite_py.backup.storage.threads import run_in_backup_thread
 from dqlite_py.cluster import initial_state
 from dqlite_py.cluster import reset as resets
 from dqlite_py.cluster.first_start import FirstStart, StartMode, choose_start_mode, ignored_settings
@@ -20,16 +21,16 @@ from dqlite_py.cluster.former_cluster import FormerClusterFile, is_still_running
 from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState
 from dqlite_py.cluster.token_rotation import load_member_token
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import Endpoint, ServerConfig
 from dqlite_py.errors import InvalidSetting, StartRefused
-from dqlite_py.journal.datadir import RESET_FLAG_FILE, DataDir
-from dqlite_py.seams import Disk
+from dqlite_py.lib.config import Endpoint, ServerConfig
+from dqlite_py.lib.seams import Disk
+from dqlite_py.lib.system import audit
+from dqlite_py.lib.system.listening import ListenAddress, require_addresses_free, require_socket_path_usable
+from dqlite_py.lib.system.network import TcpNetwork
+from dqlite_py.replica.journal.datadir import RESET_FLAG_FILE, DataDir
 from dqlite_py.server.address_follower import config_for_joining
 from dqlite_py.server.datadir_kind import require_datadir_kind, store_datadir_kind
 from dqlite_py.server.tls import ServerTls, load_server_tls
-from dqlite_py.system import audit
-from dqlite_py.system.listening import ListenAddress, require_addresses_free, require_socket_path_usable
-from dqlite_py.system.network import TcpNetwork
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -270,7 +271,7 @@ async def _stage_requested_backup(
     if not state.manifest.index:
         log.warning("--restore ignored: the cluster still exists, and this server is rejoining it")
         return None
-    from dqlite_py.backup.s3_client import trust_endpoint
+    from dqlite_py.backup.storage.s3_client import trust_endpoint
     from dqlite_py.server.restore_source import build_restore_source
 
     trust_endpoint()

@@ -14,15 +14,13 @@ from dqlite_py.cluster.address_certificates import AddressCertifier
 from dqlite_py.cluster.ca_names import USER_ORG_UNIT, WITNESS_ORG_UNIT, is_managed
 from dqlite_py.cluster.enrollment_service import EnrollmentService, RunningMemberInfo
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import Endpoint, JwtConfig, SecurityConfig, ServerConfig, TlsConfig
 from dqlite_py.errors import DiskFull, StartRefused, classify_disk_error
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.seams import Disk, replace_file
-from dqlite_py.server.offer import read_offer
-from dqlite_py.system.network import NetworkTls
-from dqlite_py.system.tls import expiry
-from dqlite_py.system.tls.authority import find_ca_bundle
-from dqlite_py.system.tls.contexts import (
+from dqlite_py.lib.config import Endpoint, JwtConfig, SecurityConfig, ServerConfig, TlsConfig
+from dqlite_py.lib.seams import Disk, replace_file
+from dqlite_py.lib.system.network import NetworkTls
+from dqlite_py.lib.system.tls import expiry
+from dqlite_py.lib.system.tls.authority import find_ca_bundle
+from dqlite_py.lib.system.tls.contexts import (
     HandshakeLimiter,
     ReloadingTlsContext,
     SubjectAllowlist,
@@ -31,10 +29,12 @@ from dqlite_py.system.tls.contexts import (
     client_context,
     server_context,
 )
-from dqlite_py.system.tls.pem import stat_fingerprints
+from dqlite_py.lib.system.tls.pem import stat_fingerprints
+from dqlite_py.replica.journal.datadir import DataDir
+from dqlite_py.server.offer import read_offer
 
 if TYPE_CHECKING:
-    from dqlite_py.auth.jwt_tokens import SigningKeys
+    from dqlite_py.etcd.auth.jwt_tokens import SigningKeys
 
 log = logging.getLogger(__name__)
 
@@ -291,7 +291,7 @@ def _self_signed_factories(config: ServerConfig, datadir: DataDir) -> dict[str, 
 
 def _ensure_pair(directory: str, port: str, urls: Sequence[str], validity_years: int) -> tuple[str, str]:
     # Imported late: only auto TLS needs `cryptography`.
-    from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
+    from dqlite_py.lib.system.tls.self_signed import ensure_key_pair, now_utc
 
     endpoints = [Endpoint.parse("listen-urls", url) for url in urls]
     hosts = [endpoint.host for endpoint in endpoints if endpoint.host and not endpoint.is_wildcard]
@@ -323,7 +323,7 @@ def _load_signing_keys(settings: JwtConfig | None) -> SigningKeys | None:
     if settings is None:
         return None
     # `cryptography` takes 9 MB of memory, which servers without such tokens should not spend.
-    from dqlite_py.auth.jwt_tokens import InvalidSigningKey, load_signing_keys
+    from dqlite_py.etcd.auth.jwt_tokens import InvalidSigningKey, load_signing_keys
 
     try:
         private, public = map(_read_file, (settings.private_key_file, settings.public_key_file))

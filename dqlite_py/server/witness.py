@@ -23,25 +23,25 @@ from dqlite_py.cluster.peer_probe import derive_probe_key, serve_probe
 from dqlite_py.cluster.survey import serve_survey
 from dqlite_py.cluster.token_rotation import load_member_token
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, ServerConfig
 from dqlite_py.errors import StartRefused
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.journal.log_writer import LogStorageLimits
-from dqlite_py.metrics.catalogue import METRIC_FAMILIES
-from dqlite_py.metrics.text_format import format_family_header, format_sample
+from dqlite_py.lib.config import DEFAULT_PEER_URLS, Endpoint, ServerConfig
+from dqlite_py.lib.metrics.catalogue import METRIC_FAMILIES
+from dqlite_py.lib.metrics.text_format import format_family_header, format_sample
+from dqlite_py.lib.system import audit
+from dqlite_py.lib.system.clock import SystemClock
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.lib.system.listening import LISTEN_BACKLOG, listen_at
+from dqlite_py.lib.system.network import TcpNetwork
+from dqlite_py.lib.system.threads import ThreadWorkerFactory
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.journal.datadir import DataDir
+from dqlite_py.replica.journal.log_writer import LogStorageLimits
 from dqlite_py.replica.witness import Witness, WitnessLogLimits, WitnessSeams, WitnessSettings, open_witness_log
 from dqlite_py.server.address_follower import AddressFollower
 from dqlite_py.server.datadir_kind import require_datadir_kind
 from dqlite_py.server.known_places import member_surveyor
 from dqlite_py.server.rival_watch import RivalWatch, report_dismissal
 from dqlite_py.server.tls import ServerTls, load_server_tls
-from dqlite_py.system import audit
-from dqlite_py.system.clock import SystemClock
-from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.listening import LISTEN_BACKLOG, listen_at
-from dqlite_py.system.network import TcpNetwork
-from dqlite_py.system.threads import ThreadWorkerFactory
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 log = logging.getLogger(__name__)

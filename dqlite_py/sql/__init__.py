@@ -1,4 +1,1 @@
-"""The server side of SQL on user databases, which are replicated alongside etcd's keyspace.
-
-See DESIGN.md in this directory.
-"""
+"""SQL databases for applications: the session of a connection, the service, and the execution of statements."""

@@ -12,7 +12,7 @@ from typing import Final
 
 import apsw
 
-from dqlite_py.crc32 import crc32
+from dqlite_py.lib.crc32 import crc32
 
 UNKNOWN_CHECKSUM: Final = 0  # never the checksum of a page
 

@@ -18,8 +18,8 @@ from typing import Any
 
 import apsw
 
-from dqlite_py.disk_activity import SEEK_BYTES, DiskActivity
 from dqlite_py.errors import CorruptFile, InvariantBroken
+from dqlite_py.lib.disk_activity import SEEK_BYTES, DiskActivity
 from dqlite_py.vfs.checksums import PageChecksums
 from dqlite_py.vfs.wal import VirtualWal
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from array import array
 
-from dqlite_py.crc32 import crc32
-from dqlite_py.disk_activity import FLUSH_STEP_BYTES, SEEK_BYTES
 from dqlite_py.errors import DiskFailed, classify_disk_error
-from dqlite_py.seams import Disk, DiskFile
+from dqlite_py.lib.crc32 import crc32
+from dqlite_py.lib.disk_activity import FLUSH_STEP_BYTES, SEEK_BYTES
+from dqlite_py.lib.seams import Disk, DiskFile
 
 CHUNK_FILE_BYTES = 64 << 20  # a multiple of every page size
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from dqlite_py.backup import segments, storage
-from dqlite_py.backup.inventory import BackupLister, format_time
-from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
-from dqlite_py.backup.segments import ArchiveSegment
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotManifest
+from dqlite_py.backup.formats import segments
+from dqlite_py.backup.formats.inventory import BackupLister, format_time
+from dqlite_py.backup.formats.segments import ArchiveSegment
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotManifest
+from dqlite_py.backup.restore.rewind import RecoveryTarget, write_snapshot_at
+from dqlite_py.backup.storage import files as storage
 from harness.processes import ServerProcess, eventually
 
 

@@ -11,15 +11,15 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from dqlite_py.backup import segments, snapshot_names
-from dqlite_py.backup.encryption import NO_RECIPIENTS
-from dqlite_py.backup.health import BackupHealth, DestinationHealth
-from dqlite_py.backup.inventory import BackupLister, Timeline
-from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
-from dqlite_py.backup.segment_builder import CommitSamples, SegmentBuilder
-from dqlite_py.backup.service import BackupService
-from dqlite_py.backup.snapshot_file import SnapshotOrigin
-from dqlite_py.config import MemberConfig, SnapshotConfig
+from dqlite_py.backup.formats import segments, snapshot_names
+from dqlite_py.backup.formats.inventory import BackupLister, Timeline
+from dqlite_py.backup.formats.segment_builder import CommitSamples, SegmentBuilder
+from dqlite_py.backup.formats.snapshot_file import SnapshotOrigin
+from dqlite_py.backup.restore.rewind import RecoveryTarget, write_snapshot_at
+from dqlite_py.backup.storage.encryption import NO_RECIPIENTS
+from dqlite_py.backup.tasks.health import BackupHealth, DestinationHealth
+from dqlite_py.backup.tasks.service import BackupService
+from dqlite_py.lib.config import MemberConfig, SnapshotConfig
 from tests.backup.fake_member import CLUSTER, NOON_S, run_without_threads, write_empty_snapshot
 from tests.backup.hosted_bucket import PLACE, HostedBucket
 from tests.backup.writing_member import WritingMember, digests_in

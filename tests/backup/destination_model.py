@@ -16,10 +16,11 @@ from pathlib import Path
 
 import pyrage
 
-from dqlite_py.backup import snapshot_file, storage
-from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeIdentities, AgeRecipients, KeyRequired
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
-from dqlite_py.backup.storage import FileMissing
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.encryption import NO_RECIPIENTS, AgeIdentities, AgeRecipients, KeyRequired
+from dqlite_py.backup.storage.files import FileMissing
 from tests.backup.snapshots import ORIGIN, keyspace, table
 
 NAMES = ("own-1.zip", "own-2.zip.age", "own-3.zip.age")

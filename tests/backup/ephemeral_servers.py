@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 from dqlite_py.backup.newest import TimelineCopy
-from dqlite_py.config import load
+from dqlite_py.lib.config import load
 from dqlite_py.server.auto_restore import AutoRestore
 from harness.processes import ServerProcess
 from harness.products import Options

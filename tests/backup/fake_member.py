@@ -13,11 +13,12 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.backup import snapshot_file, storage
-from dqlite_py.backup.health import BackupHealth, DestinationHealth
-from dqlite_py.backup.service import BackupService
-from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin
-from dqlite_py.config import MemberConfig, SnapshotConfig
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.tasks.health import BackupHealth, DestinationHealth
+from dqlite_py.backup.tasks.service import BackupService
+from dqlite_py.lib.config import MemberConfig, SnapshotConfig
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
 from dqlite_py.replica.core.free_space import SpaceReport
@@ -129,7 +130,7 @@ def run_without_threads(main: Callable[[], Coroutine[Any, Any, None]], limit_s: 
 
     with pytest.MonkeyPatch.context() as patch:
         for module in ("schedule", "claims", "archiver", "destination", "space", "service", "auditor", "recipients"):
-            patch.setattr(f"dqlite_py.backup.{module}.run_in_backup_thread", inline)
+            patch.setattr(f"dqlite_py.backup.tasks.{module}.run_in_backup_thread", inline)
         run_virtual(main, limit_s=limit_s)
 
 

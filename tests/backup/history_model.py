@@ -17,12 +17,17 @@ from typing import Any, NamedTuple
 
 import apsw
 
-from dqlite_py.backup import segments, snapshot_file, snapshot_names
-from dqlite_py.backup.encryption import NO_RECIPIENTS
-from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S, CommitSample, CommitSamples, SegmentBuilder
-from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin
-from dqlite_py.kv import store
-from dqlite_py.kv.commands import KvEntryMetadata, encode_kv_metadata
+from dqlite_py.backup.formats import segments, snapshot_file, snapshot_names
+from dqlite_py.backup.formats.segment_builder import (
+    COMMIT_TIME_PRECISION_S,
+    CommitSample,
+    CommitSamples,
+    SegmentBuilder,
+)
+from dqlite_py.backup.formats.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin
+from dqlite_py.backup.storage.encryption import NO_RECIPIENTS
+from dqlite_py.etcd.kv import store
+from dqlite_py.etcd.kv.commands import KvEntryMetadata, encode_kv_metadata
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames

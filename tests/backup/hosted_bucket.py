@@ -20,7 +20,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import pytest
 
-from dqlite_py.backup import s3_client
+from dqlite_py.backup.storage import s3_client
 from harness.bucket import BUCKET, HOST
 
 PLACE = f"s3://{BUCKET}/edge"

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import msgpack
 
-from dqlite_py.backup import snapshot_file
-from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotOrigin
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import DatabaseSource, SnapshotOrigin
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import apsw
 
-from dqlite_py.backup import snapshot_file
-from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotOrigin
-from dqlite_py.kv import store
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import DatabaseSource, SnapshotOrigin
+from dqlite_py.etcd.kv import store
 from tests.backup.fake_member import CLUSTER, write_empty_snapshot
 
 ORIGIN = SnapshotOrigin("1.2.3", 0xABC, index=70, term=3, unix_time_s=1_700_000_000.5)

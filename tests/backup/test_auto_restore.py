@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.config import load
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.storage.files import SnapshotRefused
 from dqlite_py.errors import InvalidSetting
+from dqlite_py.lib.config import load
 from dqlite_py.server.restore_source import restores_own_backups
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports

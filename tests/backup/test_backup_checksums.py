@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import snapshot_file
-from dqlite_py.backup.restore import RestoreSource, restore_data_dir
-from dqlite_py.backup.snapshot_file import SnapshotRefused
-from dqlite_py.journal import base_index
-from dqlite_py.journal.checksum_file import ChecksumFile
-from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.frozen_file import FrozenResources
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import SnapshotRefused
+from dqlite_py.backup.restore.new_cluster import RestoreSource, restore_data_dir
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.replica.journal import base_index
+from dqlite_py.replica.journal.checksum_file import ChecksumFile
+from dqlite_py.replica.sqlite.database import Database
+from dqlite_py.replica.sqlite.frozen_file import FrozenResources
 from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums
 from dqlite_py.vfs.overflow import WalOverflow
 from tests.backup.restored_member import ORIGIN, beginning

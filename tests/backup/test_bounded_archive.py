@@ -12,13 +12,14 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup import archive_bound, segments
-from dqlite_py.backup.encryption import NO_IDENTITIES
-from dqlite_py.backup.health import DestinationHealth
-from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.targets import RecoveryTarget
+from dqlite_py.backup.formats import segments
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.restore.targets import RecoveryTarget
+from dqlite_py.backup.storage.encryption import NO_IDENTITIES
+from dqlite_py.backup.tasks import archive_bound
+from dqlite_py.backup.tasks.health import DestinationHealth
 from dqlite_py.cli.main import main
-from dqlite_py.config import SnapshotConfig
+from dqlite_py.lib.config import SnapshotConfig
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite, Options

@@ -14,9 +14,9 @@ from subprocess import TimeoutExpired
 import pytest
 
 import dqlite_py
-from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.manifest import SnapshotOrigin
-from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.formats.manifest import SnapshotOrigin
+from dqlite_py.backup.storage.files import SnapshotRefused
 from dqlite_py.version import RELEASE
 from harness import released
 from harness.bucket import BUCKET, BucketServer, why_no_bucket

@@ -15,15 +15,20 @@ from typing import Any
 import pyrage
 import pytest
 
-from dqlite_py.backup import storage
-from dqlite_py.backup.destination import BackupDestination
-from dqlite_py.backup.encryption import AgeRecipients, load_identities
-from dqlite_py.backup.fingerprints import Fingerprints
-from dqlite_py.backup.health import BackupHealth, DestinationHealth
-from dqlite_py.backup.missing_record import MissingRecord
-from dqlite_py.backup.mounts import MountGuard
-from dqlite_py.backup.recipients import CALL_TIMEOUT_S, INHERITED_RECIPIENTS_FILE, POLL_INTERVAL_S, ClusterRecipients
-from dqlite_py.backup.snapshot_file import SnapshotFileReader
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.encryption import AgeRecipients, load_identities
+from dqlite_py.backup.storage.mounts import MountGuard
+from dqlite_py.backup.tasks.destination import BackupDestination
+from dqlite_py.backup.tasks.fingerprints import Fingerprints
+from dqlite_py.backup.tasks.health import BackupHealth, DestinationHealth
+from dqlite_py.backup.tasks.missing_record import MissingRecord
+from dqlite_py.backup.tasks.recipients import (
+    CALL_TIMEOUT_S,
+    INHERITED_RECIPIENTS_FILE,
+    POLL_INTERVAL_S,
+    ClusterRecipients,
+)
 from dqlite_py.cli.main import main
 from dqlite_py.errors import PeerFailed, PeerUnreachable, RequestTimeout
 from harness.mixed_versions import released_server, runs_as
@@ -114,7 +119,7 @@ def _inline_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     async def inline(work: Callable[[Any], Any]) -> Any:
         return work(None)  # virtual time would not wait for a thread
 
-    monkeypatch.setattr("dqlite_py.backup.recipients.run_in_backup_thread", inline)
+    monkeypatch.setattr("dqlite_py.backup.tasks.recipients.run_in_backup_thread", inline)
 
 
 @pytest.mark.usefixtures("_inline_threads")

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import segments
-from dqlite_py.backup.encryption import NO_RECIPIENTS
-from dqlite_py.backup.rewind import RecoveryTarget
-from dqlite_py.backup.segment_builder import CommitSample, CommitSamples, SegmentBuilder
-from dqlite_py.backup.snapshot_file import SnapshotRefused
+from dqlite_py.backup.formats import segments
+from dqlite_py.backup.formats.segment_builder import CommitSample, CommitSamples, SegmentBuilder
+from dqlite_py.backup.formats.snapshot_file import SnapshotRefused
+from dqlite_py.backup.restore.rewind import RecoveryTarget
+from dqlite_py.backup.storage.encryption import NO_RECIPIENTS
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.core import entries
 from tests.backup.archives import rewind_to

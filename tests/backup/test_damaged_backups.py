@@ -13,18 +13,20 @@ from zipfile import ZipFile
 
 import pytest
 
-from dqlite_py.api.backup_health import check_backup_files
-from dqlite_py.backup import file_checker, snapshot_names, storage
-from dqlite_py.backup.archived_history import named_snapshots
-from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS
-from dqlite_py.backup.fingerprints import Fingerprints, content_digest
-from dqlite_py.backup.health import AuditResult
-from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
-from dqlite_py.backup.storage import FileVersion
-from dqlite_py.backup.verify import verify_backups
-from dqlite_py.config import SnapshotConfig
+from dqlite_py.backup.formats import snapshot_names
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotRefused
+from dqlite_py.backup.past.archived_history import named_snapshots
+from dqlite_py.backup.restore.rewind import RecoveryTarget, write_snapshot_at
+from dqlite_py.backup.restore.verify import verify_backups
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.encryption import NO_IDENTITIES, NO_RECIPIENTS
+from dqlite_py.backup.storage.files import FileVersion
+from dqlite_py.backup.tasks import file_checker
+from dqlite_py.backup.tasks.fingerprints import Fingerprints, content_digest
+from dqlite_py.backup.tasks.health import AuditResult
+from dqlite_py.lib.config import SnapshotConfig
+from dqlite_py.server.api.backup_health import check_backup_files
 from tests.backup.archives import segments_in
 from tests.backup.destination_model import new_key
 from tests.backup.writing_member import WritingMember, digests_in

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup import snapshot_file
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotRefused
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch

@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.backup import snapshot_file
-from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import DatabaseSource, SnapshotFileReader
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import admin
-from dqlite_py.session.failover import Idempotency
-from dqlite_py.session.transport import DROP_DATABASE_RPC, run_blocking
+from dqlite_py.sql.session import admin
+from dqlite_py.sql.session.failover import Idempotency
+from dqlite_py.sql.session.transport import DROP_DATABASE_RPC, run_blocking
 from dqlite_py.vfs.file_header import empty_database_image
 from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually, run

@@ -15,9 +15,10 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from dqlite_py.backup import encryption, snapshot_file
-from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, KeyRequired
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused, SnapshotSummary
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotRefused, SnapshotSummary
+from dqlite_py.backup.storage import encryption
+from dqlite_py.backup.storage.encryption import NO_IDENTITIES, NO_RECIPIENTS, KeyRequired
 from tests.backup.destination_model import Crash, new_key
 from tests.backup.snapshots import ORIGIN, keyspace, table
 from tests.kit.requirements import require_program

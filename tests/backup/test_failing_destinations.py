@@ -10,12 +10,12 @@ from itertools import count
 
 import pytest
 
-from dqlite_py.backup import storage
-from dqlite_py.backup.health import BackupHealth
-from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.manifest import SnapshotOrigin
-from dqlite_py.backup.storage import Overtaken, SnapshotRefused
-from dqlite_py.config import SnapshotConfig
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.formats.manifest import SnapshotOrigin
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.files import Overtaken, SnapshotRefused
+from dqlite_py.backup.tasks.health import BackupHealth
+from dqlite_py.lib.config import SnapshotConfig
 from dqlite_py.server.server import first_leaf_exception
 from tests.backup.fake_member import CLUSTER, NOON_S, FakeBackupMember, run_without_threads, write_empty_snapshot
 

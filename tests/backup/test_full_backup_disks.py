@@ -11,12 +11,12 @@ from random import Random
 import pytest
 
 import dqlite_py
-from dqlite_py.backup.health import DestinationHealth
-from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.snapshot_file import SnapshotOrigin
-from dqlite_py.backup.targets import RecoveryTarget
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.formats.snapshot_file import SnapshotOrigin
+from dqlite_py.backup.restore.targets import RecoveryTarget
+from dqlite_py.backup.tasks.health import DestinationHealth
 from dqlite_py.cli.main import main
-from dqlite_py.config import SnapshotConfig
+from dqlite_py.lib.config import SnapshotConfig
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS, FreeSpaceFloors
 from harness.processes import Cluster, eventually
 from harness.products import Dqlite, Options

@@ -11,8 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from dqlite_py.backup import s3_client, snapshot_file, storage
-from dqlite_py.backup.storage import ObjectArchived, SnapshotRefused
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage import s3_client
+from dqlite_py.backup.storage.files import ObjectArchived, SnapshotRefused
 from harness.bucket import HOST
 from harness.ports import free_ports
 from harness.processes import eventually

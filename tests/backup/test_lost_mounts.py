@@ -10,10 +10,10 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup.mounts import MountGuard
-from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.config import SnapshotConfig
+from dqlite_py.backup.restore.targets import RecoveryTarget
+from dqlite_py.backup.storage.files import SnapshotRefused
+from dqlite_py.backup.storage.mounts import MountGuard
+from dqlite_py.lib.config import SnapshotConfig
 from tests.backup.archives import rewind_to
 from tests.backup.fake_member import CLUSTER
 from tests.backup.small_disks import leave_free, mounted

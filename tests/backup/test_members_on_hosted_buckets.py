@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup.inventory import BackupLister, Timeline
-from dqlite_py.backup.listing import FEW_FILES
+from dqlite_py.backup.formats.inventory import BackupLister, Timeline
+from dqlite_py.backup.tasks.listing import FEW_FILES
 from dqlite_py.cli.main import main
 from harness import mixed_versions
 from harness.processes import Cluster, eventually

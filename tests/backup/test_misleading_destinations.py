@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import retention, snapshot_file, storage
-from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.restore import RestoreSource
-from dqlite_py.backup.retention import RetentionPolicy
-from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
-from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotOrigin, SnapshotRefused
-from dqlite_py.backup.storage import ObjectArchived
+from dqlite_py.backup.formats import retention, snapshot_file
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.formats.retention import RetentionPolicy
+from dqlite_py.backup.formats.snapshot_file import DatabaseSource, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.restore.new_cluster import RestoreSource
+from dqlite_py.backup.restore.rewind import RecoveryTarget, write_snapshot_at
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.files import ObjectArchived
 from dqlite_py.cli.main import main
 from tests.backup.fake_member import CLUSTER
 from tests.backup.segments import BASE, other_database_entry, save, write_old_segment

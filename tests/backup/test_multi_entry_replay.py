@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import snapshot_file
-from dqlite_py.backup.rewind import RecoveryTarget
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.restore.rewind import RecoveryTarget
 from dqlite_py.cli.main import main
-from dqlite_py.config import SnapshotConfig
+from dqlite_py.lib.config import SnapshotConfig
 from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.vfs import frames

@@ -8,12 +8,12 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline
-from dqlite_py.backup.manifest import SnapshotOrigin
+from dqlite_py.backup.formats.inventory import BackupInventory, ListedSnapshot, Timeline
+from dqlite_py.backup.formats.manifest import SnapshotOrigin
+from dqlite_py.backup.formats.snapshot_file import SnapshotSummary
+from dqlite_py.backup.formats.snapshot_names import SnapshotName
 from dqlite_py.backup.newest import find_newest
-from dqlite_py.backup.snapshot_file import SnapshotSummary
-from dqlite_py.backup.snapshot_names import SnapshotName
-from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.backup.storage.files import SnapshotRefused
 from tests.backup.fake_member import NOON_S
 
 

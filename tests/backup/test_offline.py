@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.backup import offline
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, open_immutable
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, open_immutable
 from dqlite_py.cli.main import main
 from dqlite_py.errors import DataDirInUse
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.log_writer import AppendBatch
-from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.lib.system.disk import OsDisk
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import HardState
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.log_writer import AppendBatch
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from harness.etcd_client import RpcFailed
 from harness.mixed_versions import released_server
 from harness.processes import Cluster

@@ -14,11 +14,11 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup import claims, overlap
-from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.storage import SnapshotRefused
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.storage.files import SnapshotRefused
+from dqlite_py.backup.tasks import claims, overlap
 from dqlite_py.cli.main import main
-from dqlite_py.config import load
+from dqlite_py.lib.config import load
 from dqlite_py.server.auto_restore import AutoRestore
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
 from harness.ports import free_ports

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import dqlite_py
-from dqlite_py.backup.snapshot_file import SnapshotRefused
+from dqlite_py.backup.formats.snapshot_file import SnapshotRefused
 from harness.processes import Cluster
 from harness.products import Dqlite, Options
 from harness.recovery import run_snapshot, snapshot

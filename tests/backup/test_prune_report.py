@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup.snapshot_file import SnapshotOrigin
+from dqlite_py.backup.formats.snapshot_file import SnapshotOrigin
 from dqlite_py.cli.main import main
 from tests.backup.fake_member import CLUSTER, write_empty_snapshot
 from tests.backup.snapshots import save_earlier

@@ -9,14 +9,14 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup import retention
-from dqlite_py.backup.inventory import BackupLister, ListedSnapshot, Timeline, format_time
-from dqlite_py.backup.retention import RetentionPolicy
-from dqlite_py.backup.rewind import write_snapshot_at
-from dqlite_py.backup.segments import to_ms
-from dqlite_py.backup.snapshot_file import SnapshotManifest, SnapshotRefused
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.backup.time_input import parse_time
+from dqlite_py.backup.formats import retention
+from dqlite_py.backup.formats.inventory import BackupLister, ListedSnapshot, Timeline, format_time
+from dqlite_py.backup.formats.retention import RetentionPolicy
+from dqlite_py.backup.formats.segments import to_ms
+from dqlite_py.backup.formats.snapshot_file import SnapshotManifest, SnapshotRefused
+from dqlite_py.backup.restore.rewind import write_snapshot_at
+from dqlite_py.backup.restore.targets import RecoveryTarget
+from dqlite_py.backup.restore.time_input import parse_time
 from tests.backup.history_model import FIRST_REVISION, START_MS, HistoryModel, KeyspaceState, damage_file
 
 SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 100))]

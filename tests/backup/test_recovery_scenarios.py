@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pyrage
 import pytest
 
-from dqlite_py.backup.snapshot_file import SnapshotOrigin
+from dqlite_py.backup.formats.snapshot_file import SnapshotOrigin
 from dqlite_py.cli.main import main
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite, Options

@@ -16,15 +16,15 @@ from typing import NamedTuple
 
 import pytest
 
-from dqlite_py.backup.encryption import NO_IDENTITIES
-from dqlite_py.backup.health import DestinationHealth
-from dqlite_py.backup.history import UNKNOWN_MARK
-from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.snapshot_file import SnapshotRefused
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.backup.verify import verify_backups
+from dqlite_py.backup.formats.history import UNKNOWN_MARK
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.formats.snapshot_file import SnapshotRefused
+from dqlite_py.backup.restore.targets import RecoveryTarget
+from dqlite_py.backup.restore.verify import verify_backups
+from dqlite_py.backup.storage.encryption import NO_IDENTITIES
+from dqlite_py.backup.tasks.health import DestinationHealth
 from dqlite_py.cli.main import main
-from dqlite_py.config import SnapshotConfig
+from dqlite_py.lib.config import SnapshotConfig
 from dqlite_py.raft import Entry, EntryKind
 from tests.backup.archives import manifest_of, rewind_to, segments_in
 from tests.backup.fake_member import CLUSTER, NOON_S

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import dqlite_py
-from dqlite_py.backup.inventory import BackupLister, format_time
-from dqlite_py.backup.segments import to_ms
+from dqlite_py.backup.formats.inventory import BackupLister, format_time
+from dqlite_py.backup.formats.segments import to_ms
 from dqlite_py.cli.main import main
 from dqlite_py.pb import sql_pb2
 from harness import released

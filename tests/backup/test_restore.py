@@ -10,10 +10,10 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.auth import tables
-from dqlite_py.backup import snapshot_file
-from dqlite_py.backup.manifest import SnapshotOrigin
-from dqlite_py.backup.restore import (
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.manifest import SnapshotOrigin
+from dqlite_py.backup.formats.snapshot_file import SnapshotRefused
+from dqlite_py.backup.restore.new_cluster import (
     RESTORE_INDEX_GAP,
     UNFINISHED_SUFFIX,
     Carryover,
@@ -23,16 +23,16 @@ from dqlite_py.backup.restore import (
     restore_data_dir,
     stage_backup,
 )
-from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.cluster import initial_state as beginnings
 from dqlite_py.errors import DataDirInUse
-from dqlite_py.journal import base_index
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import RESTORE_DIRECTORY, DataDir
-from dqlite_py.kv import store
-from dqlite_py.kv.compaction import MAX_REVISION, revision_after_recovery
+from dqlite_py.etcd.auth import tables
+from dqlite_py.etcd.kv import store
+from dqlite_py.etcd.kv.compaction import MAX_REVISION, revision_after_recovery
+from dqlite_py.lib.system.disk import OsDisk
 from dqlite_py.replica.core import catalog as catalogs
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.replica.journal import base_index
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.datadir import RESTORE_DIRECTORY, DataDir
 from tests.backup.destination_model import new_key
 from tests.backup.restored_member import ORIGIN, beginning
 from tests.backup.snapshots import keyspace, table

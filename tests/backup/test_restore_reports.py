@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup.side_effects import (
+from dqlite_py.backup.restore.side_effects import (
     ExternalAccess,
     describe_reset,
     describe_restore,
     external_access_of_stopped_member,
 )
-from dqlite_py.backup.stopped_keyspace import open_stopped_keyspace
+from dqlite_py.backup.restore.stopped_keyspace import open_stopped_keyspace
 from dqlite_py.cli.main import main
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.replica.journal.datadir import DataDir
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Options
 from harness.recovery import roll_back

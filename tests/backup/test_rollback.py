@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import snapshot_file
-from dqlite_py.kv.compaction import RECOVERY_REVISION_STEP
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.etcd.kv.compaction import RECOVERY_REVISION_STEP
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import RpcFailed
 from harness.processes import Cluster, eventually, run

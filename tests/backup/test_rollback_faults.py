@@ -13,17 +13,18 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup import rollback, snapshot_file
-from dqlite_py.backup.restore import NO_CARRYOVER, RestoreSource, restore_data_dir
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotOrigin
+from dqlite_py.backup.restore import rollback
+from dqlite_py.backup.restore.new_cluster import NO_CARRYOVER, RestoreSource, restore_data_dir
 from dqlite_py.cluster import reset
 from dqlite_py.cluster.first_start import create_single_member_cluster
 from dqlite_py.cluster.initial_state import InitialState
-from dqlite_py.config import ServerConfig
 from dqlite_py.errors import DiskFailed
-from dqlite_py.journal.datadir import ROLLBACK_DIRECTORY, DataDir
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.system.disk import OsDisk
 from dqlite_py.replica.core import catalog as catalogs
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.replica.journal.datadir import ROLLBACK_DIRECTORY, DataDir
 from tests.backup.snapshots import keyspace, table
 
 OLD_DATA_DIRECTORY = "before-restore"

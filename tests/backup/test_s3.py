@@ -28,13 +28,15 @@ import pyrage
 import pytest
 
 import dqlite_py
-from dqlite_py.backup import s3, s3_client, snapshot_file, storage
-from dqlite_py.backup.inventory import BackupLister
-from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
-from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotRefused
-from dqlite_py.backup.storage import FileMissing
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.formats.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotRefused
+from dqlite_py.backup.restore.rewind import RecoveryTarget, write_snapshot_at
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage import s3, s3_client
+from dqlite_py.backup.storage.files import FileMissing
 from dqlite_py.cli.main import main
-from dqlite_py.config import SnapshotConfig
+from dqlite_py.lib.config import SnapshotConfig
 from harness.bucket import BUCKET, DOMAIN, HOST, BucketServer, why_no_bucket
 from harness.pki import Authority
 from harness.ports import free_ports

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import storage
-from dqlite_py.backup.health import BackupHealth, DestinationHealth
-from dqlite_py.backup.schedule import next_due_time_s
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.tasks.health import BackupHealth, DestinationHealth
+from dqlite_py.backup.tasks.schedule import next_due_time_s
 from dqlite_py.cli.main import main
-from dqlite_py.config import SnapshotConfig, load
 from dqlite_py.errors import DiskFailed, InvalidSetting, TooManyRequests
+from dqlite_py.lib.config import SnapshotConfig, load
 from harness.processes import Cluster
 from harness.products import Dqlite, Options
 from tests.backup.fake_member import CLUSTER, NOON_S, FakeBackupMember, fail_first_listings, write_empty_snapshot
@@ -171,7 +171,7 @@ def test_a_failure_of_retention_is_reported_and_saves_no_more_snapshots(
     def refuse(path: str) -> None:
         raise SnapshotRefused(reason=f"cannot delete {path}")
 
-    monkeypatch.setattr("dqlite_py.backup.snapshot_file.delete_snapshot", refuse)
+    monkeypatch.setattr("dqlite_py.backup.formats.snapshot_file.delete_snapshot", refuse)
     member = FakeBackupMember()
     health = run_schedule(tmp_path, member, 3)
     assert (len(member.saved), health.snapshot_failures, health.retention_failures) == (4, 0, 2)
@@ -199,7 +199,7 @@ def test_a_failed_deletion_is_finished_before_the_next_snapshot(
 def test_the_sidecar_of_a_stopping_predecessor_stays_whatever_the_clock_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stopping: bool
 ) -> None:
-    monkeypatch.setattr("dqlite_py.backup.schedule.is_s3_url", lambda _: True)  # no lock shows the upload
+    monkeypatch.setattr("dqlite_py.backup.tasks.schedule.is_s3_url", lambda _: True)  # no lock shows the upload
     (sidecar := tmp_path / f"base-n1-{1:016x}-{int(NOON_S) - 7200}.zip.age.json").touch()
     if is_stopping:
         (tmp_path / ".stopping-1.claim").touch()

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import scratch
+from dqlite_py.backup.formats import scratch
 
 HOLDER_PROGRAM = """
 import sys
-from dqlite_py.backup import scratch
+from dqlite_py.backup.formats import scratch
 with scratch.temporary_directory(sys.argv[1]) as path:
     open(path + "/data", "w").close()
     print(path, flush=True)

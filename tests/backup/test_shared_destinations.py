@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import archive_bound, segments
-from dqlite_py.backup.inventory import fork_marker_name
-from dqlite_py.config import SnapshotConfig
+from dqlite_py.backup.formats import segments
+from dqlite_py.backup.formats.inventory import fork_marker_name
+from dqlite_py.backup.tasks import archive_bound
+from dqlite_py.lib.config import SnapshotConfig
 from tests.backup.bucket_site import DAY_S, NAMES, Site, add_other_clusters
 from tests.backup.fake_member import CLUSTER, NOON_S
 from tests.backup.hosted_bucket import PLACE, HostedBucket, hosted_bucket

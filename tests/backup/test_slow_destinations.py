@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from dqlite_py.backup import storage
-from dqlite_py.backup.claims import CLAIM_EXPIRY_S, MarkerObserver
-from dqlite_py.backup.inventory import BackupLister
+from dqlite_py.backup.formats.inventory import BackupLister
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.tasks.claims import CLAIM_EXPIRY_S, MarkerObserver
 from dqlite_py.server.final_backup import FinalBackup
 
 

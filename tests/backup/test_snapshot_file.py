@@ -13,15 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import snapshot_file, storage
-from dqlite_py.backup.snapshot_file import (
+from dqlite_py.admin.transfer.bolt import BoltWriter
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import (
     DatabaseSource,
     SnapshotFileReader,
     SnapshotManifest,
     SnapshotRefused,
 )
+from dqlite_py.backup.storage import files as storage
 from dqlite_py.cli.main import main
-from dqlite_py.transfer.bolt import BoltWriter
 from tests.backup.snapshots import ORIGIN, keyspace, table
 from tests.kit.requirements import require_program
 

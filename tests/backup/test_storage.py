@@ -18,10 +18,11 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.backup import snapshot_file, storage
-from dqlite_py.backup.encryption import NO_RECIPIENTS
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
-from dqlite_py.backup.storage import FileMissing
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotRefused
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.encryption import NO_RECIPIENTS
+from dqlite_py.backup.storage.files import FileMissing
 from tests.backup.destination_model import DestinationModel, new_key
 from tests.backup.snapshots import ORIGIN, keyspace
 from tests.kit.requirements import MOUNTS, requires

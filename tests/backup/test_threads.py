@@ -7,8 +7,8 @@ import errno
 
 import pytest
 
-from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.backup.threads import run_in_backup_thread
+from dqlite_py.backup.storage.files import SnapshotRefused
+from dqlite_py.backup.storage.threads import run_in_backup_thread
 
 
 @pytest.mark.parametrize(

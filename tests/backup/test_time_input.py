@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from dqlite_py.backup.time_input import describe_moment, parse_time
+from dqlite_py.backup.restore.time_input import describe_moment, parse_time
 
 # Each zone has a day on which its clocks go forward, and one on which they go back.
 CHANGES = {

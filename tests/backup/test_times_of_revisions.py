@@ -8,7 +8,7 @@ from contextlib import closing
 import apsw
 import pytest
 
-from dqlite_py.backup.revision_times import RevisionTimes
+from dqlite_py.backup.past.revision_times import RevisionTimes
 
 
 @pytest.fixture

@@ -10,16 +10,17 @@ from contextlib import closing
 
 import pytest
 
-from dqlite_py.backup import preflight, storage
-from dqlite_py.backup.manifest import SnapshotOrigin
-from dqlite_py.backup.restore import stage_backup
-from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.backup.time_input import parse_time
-from dqlite_py.config import load
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.backup.formats.manifest import SnapshotOrigin
+from dqlite_py.backup.restore import preflight
+from dqlite_py.backup.restore.new_cluster import stage_backup
+from dqlite_py.backup.restore.targets import RecoveryTarget
+from dqlite_py.backup.restore.time_input import parse_time
+from dqlite_py.backup.storage import files as storage
+from dqlite_py.backup.storage.files import SnapshotRefused
+from dqlite_py.lib.config import load
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.replica.journal.datadir import DataDir
 from dqlite_py.server.auto_restore import AutoRestore
-from dqlite_py.system.disk import OsDisk
 from tests.backup.archives import rewind_to
 from tests.backup.ephemeral_servers import SETTINGS
 from tests.backup.fake_member import CLUSTER, NOON_S, write_empty_snapshot

@@ -16,7 +16,7 @@ from harness.bucket import BUCKET, BucketServer
 from harness.ports import free_ports
 from harness.processes import eventually
 from harness.systemd.uplink_site import UplinkSite, stored_sizes, uplink_site
-from tests.install.roots import SYSTEMD_MACHINES
+from tests.admin.installer.roots import SYSTEMD_MACHINES
 from tests.kit.requirements import UPLINK
 
 pytestmark = [

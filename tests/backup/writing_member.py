@@ -11,12 +11,12 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dqlite_py.backup import snapshot_file
-from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeRecipients
-from dqlite_py.backup.health import BackupHealth, DestinationHealth
-from dqlite_py.backup.history import mark_in_log
-from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin
-from dqlite_py.config import SnapshotConfig
+from dqlite_py.backup.formats import snapshot_file
+from dqlite_py.backup.formats.history import mark_in_log
+from dqlite_py.backup.formats.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin
+from dqlite_py.backup.storage.encryption import NO_RECIPIENTS, AgeRecipients
+from dqlite_py.backup.tasks.health import BackupHealth, DestinationHealth
+from dqlite_py.lib.config import SnapshotConfig
 from dqlite_py.raft import Entry, EntryKind, LogCompacted
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames

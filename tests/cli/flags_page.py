@@ -7,8 +7,8 @@ import re
 import sys
 from pathlib import Path
 
-from dqlite_py.config import SETTINGS, UNSUPPORTED_FLAGS, Setting, Topic, UnsupportedFlag, flag_aliases
-from dqlite_py.config.etcd_flags import IGNORED_GATES, KNOWN_GATES
+from dqlite_py.lib.config import SETTINGS, UNSUPPORTED_FLAGS, Setting, Topic, UnsupportedFlag, flag_aliases
+from dqlite_py.lib.config.etcd_flags import IGNORED_GATES, KNOWN_GATES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "flags.md"
 

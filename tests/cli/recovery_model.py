@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from dqlite_py.cli.recovery import procedures
-from dqlite_py.cli.recovery.decisions import Announcement, Observation, Operation, OwnState, Peer, Progress
+from dqlite_py.admin.recovery import procedures
+from dqlite_py.admin.recovery.decisions import Announcement, Observation, Operation, OwnState, Peer, Progress
 from dqlite_py.errors import StartRefused
 
 MAX_WAITS = 40

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cli.endpoints import ClientTlsOptions, parse_endpoints
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, parse_endpoints
+from dqlite_py.admin.remote.rpc import call_once
 from dqlite_py.cli.main import main
-from dqlite_py.cli.rpc import call_once
+from dqlite_py.lib.system.tls.self_signed import key_pem
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.system.tls.self_signed import key_pem
 from harness.pki import Authority
 from harness.processes import Cluster
 from harness.tls_servers import tls_server

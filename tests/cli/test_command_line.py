@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from dqlite_py.admin.remote.endpoints import ServerTarget, parse_endpoints, parse_member_id
 from dqlite_py.cli.commands import COMMANDS
-from dqlite_py.cli.endpoints import ServerTarget, parse_endpoints, parse_member_id
-from dqlite_py.cli.logs import LineFormatter
 from dqlite_py.cli.main import main
 from dqlite_py.cli.process import find_stop_reason
 from dqlite_py.errors import CorruptFile, DamagedTail, InvariantBroken, StartRefused
-from dqlite_py.journal import token_file
+from dqlite_py.replica.journal import token_file
+from dqlite_py.server.logs import LineFormatter
 from tests.kit.requirements import ROOT_USER
 
 NOBODY = 65534
@@ -268,7 +268,7 @@ def test_log_lines_stay_single_and_quote_values() -> None:
 
 def test_the_command_line_starts_without_loading_tables_or_grpc() -> None:
     code = (
-        "import sys; import dqlite_py.cli.main, dqlite_py.cli.logs, dqlite_py.config;"
+        "import sys; import dqlite_py.cli.main, dqlite_py.server.logs, dqlite_py.lib.config;"
         "print(sorted({'rich', 'grpc'} & set(sys.modules)))"
     )
     printed = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

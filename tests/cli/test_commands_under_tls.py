@@ -12,7 +12,7 @@ import click
 import grpc
 import pytest
 
-from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, parse_endpoints
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, ServerTarget, parse_endpoints
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2
 from harness.pki import Authority, KeyPair

@@ -12,10 +12,10 @@ import pytest
 
 from dqlite_py.cli import process, witness
 from dqlite_py.cli.main import main
-from dqlite_py.config import ServerConfig
 from dqlite_py.errors import CorruptFile, DataDirInUse, DiskFailed, DiskFull, InvalidSetting, NewerFormat
-from dqlite_py.sqlite.connections import translate_error, translate_open_error
-from dqlite_py.system import memory
+from dqlite_py.lib.config import ServerConfig
+from dqlite_py.lib.system import memory
+from dqlite_py.replica.sqlite.connections import translate_error, translate_open_error
 
 PATH = "/var/lib/n1/manifest"
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from dqlite_py.cli.go_flags import WrongFlag, as_options
 from dqlite_py.cli.server import ServerCommand, build_options
-from dqlite_py.config import SETTINGS, UNSUPPORTED_FLAGS, ServerConfig, flag_aliases, flag_names, load
-from dqlite_py.config.etcd_flags import FORMERLY_EXPERIMENTAL_FLAGS
-from dqlite_py.config.settings_file import SECTIONS, read_config_file
 from dqlite_py.errors import InvalidSetting
+from dqlite_py.lib.config import SETTINGS, UNSUPPORTED_FLAGS, ServerConfig, flag_aliases, flag_names, load
+from dqlite_py.lib.config.etcd_flags import FORMERLY_EXPERIMENTAL_FLAGS
+from dqlite_py.lib.config.settings_file import SECTIONS, read_config_file
+from dqlite_py.lib.go_flags import WrongFlag, as_options
 from harness.processes import run
 from harness.products import etcd_binary
 from tests.cli.flags_page import OTHER_DEFAULTS, OWN, PAGE, render_page

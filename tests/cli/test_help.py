@@ -9,7 +9,7 @@ import pytest
 from dqlite_py.cli.commands import COMMAND_SECTIONS
 from dqlite_py.cli.main import main
 from dqlite_py.cli.server import build_options
-from dqlite_py.config import SETTINGS, Topic
+from dqlite_py.lib.config import SETTINGS, Topic
 
 
 def help_sections(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> dict[str, list[str]]:

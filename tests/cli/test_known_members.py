@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cli.installer.installed import PROXY_CACHE_FILE
-from dqlite_py.cli.installer.layout import Layout
+from dqlite_py.admin.installer.installed import PROXY_CACHE_FILE
+from dqlite_py.admin.installer.layout import Layout
 from dqlite_py.cli.main import main
 from harness.processes import Cluster
 
@@ -24,7 +24,7 @@ def test_status_queries_the_recorded_members_of_the_same_cluster(
         printed = capsys.readouterr()
         return sorted(row["name"] for row in json.loads(printed.out)), printed.err
 
-    monkeypatch.setattr("dqlite_py.cli.installer.layout._ETC", tmp_path)
+    monkeypatch.setattr("dqlite_py.admin.installer.layout._ETC", tmp_path)
     monkeypatch.setattr(Layout, "state", tmp_path)
     with Cluster(size=3) as cluster, socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cli.logs import MAX_QUEUED_BYTES, LineFormatter, NonBlockingLogHandler
+from dqlite_py.server.logs import MAX_QUEUED_BYTES, LineFormatter, NonBlockingLogHandler
 from harness.processes import eventually
 
 LINE = "x" * 100
@@ -77,7 +77,7 @@ def test_a_closed_pipe_raises_no_error_in_the_caller(pipe) -> None:
 
 
 def test_a_line_longer_than_the_pipe_buffer_stays_in_order(pipe, monkeypatch) -> None:
-    monkeypatch.setattr("dqlite_py.cli.logs.FLUSH_TIMEOUT_S", 60)
+    monkeypatch.setattr("dqlite_py.server.logs.FLUSH_TIMEOUT_S", 60)
     handler = NonBlockingLogHandler(pipe[1])
     log = logger(handler)
     read: list[bytes] = []
@@ -127,7 +127,7 @@ def test_a_forked_process_logs_although_its_parent_had_a_backlog(pipe, tmp_path:
     """Runs in a separate process, because forking pytest with its threads would warn."""
     code = """
 import logging, os, sys
-from dqlite_py.cli.logs import NonBlockingLogHandler
+from dqlite_py.server.logs import NonBlockingLogHandler
 reader, writer = os.pipe()
 handler = NonBlockingLogHandler(writer)
 log = logging.getLogger()
@@ -148,7 +148,7 @@ os._exit(status and 1)
 def test_queued_lines_are_written_before_a_normal_exit() -> None:
     code = """
 import logging
-from dqlite_py.cli import logs
+from dqlite_py.server import logs
 logs.FLUSH_TIMEOUT_S = 60
 log = logging.getLogger()
 log.addHandler(logs.NonBlockingLogHandler(2))

@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from dqlite_py.cli.recovery.announcements import announcement_in, announcing
-from dqlite_py.cli.recovery.decisions import Announcement, Operation
+from dqlite_py.admin.recovery.announcements import announcement_in, announcing
+from dqlite_py.admin.recovery.decisions import Announcement, Operation
 from dqlite_py.cluster import enrollment
 from dqlite_py.cluster.machine_survey import survey_with_token
 from dqlite_py.cluster.tokens import ClusterToken

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from dqlite_py.cli.recovery.decisions import Operation
+from dqlite_py.admin.recovery.decisions import Operation
 from dqlite_py.errors import StartRefused
 from tests.cli.recovery_model import Command, Killed, Node, Unit, World
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup.manifest import SnapshotOrigin
-from dqlite_py.cli import service_backups
+from dqlite_py.admin import service_backups
+from dqlite_py.admin.service_backups import ServiceBackups, with_credentials
+from dqlite_py.backup.formats.manifest import SnapshotOrigin
 from dqlite_py.cli.main import main
-from dqlite_py.cli.service_backups import ServiceBackups, with_credentials
 from tests.backup.fake_member import write_empty_snapshot
 from tests.backup.snapshots import save_earlier
 

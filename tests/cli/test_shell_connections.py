@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cli.endpoints import ServerTarget
+from dqlite_py.admin.remote.endpoints import ServerTarget
 from dqlite_py.cli.main import main
-from dqlite_py.http.h2 import frames
+from dqlite_py.lib.http.h2 import frames
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session.transport import READ_RPC, CallFailed, run_blocking
+from dqlite_py.sql.session.transport import READ_RPC, CallFailed, run_blocking
 from harness.pki import Authority
 from harness.ports import free_ports
 from harness.processes import Cluster

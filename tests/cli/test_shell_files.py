@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 import dqlite_py
-from dqlite_py.cli.endpoints import ClientTlsOptions, driver_settings, parse_endpoints
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, driver_settings, parse_endpoints
 from dqlite_py.cli.shell.batches import WriteBatch
 from dqlite_py.cli.shell.dot_commands import run_dot_command
 from dqlite_py.cli.shell.file_commands import dump_database, import_csv

@@ -11,10 +11,10 @@ from contextlib import closing
 
 import pytest
 
-from dqlite_py import sqltext
 from dqlite_py.cli.shell.batches import batch_writes
 from dqlite_py.cli.shell.splitter import split_input
-from dqlite_py.sqltext import inserts, splitting
+from dqlite_py.lib import sqltext
+from dqlite_py.lib.sqltext import inserts, splitting
 from harness.processes import eventually
 from tests.cli.piped_shell import arguments_for, sql
 from tests.kit.fakes.sql import FakeSql

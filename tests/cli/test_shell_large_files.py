@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 import dqlite_py
-from dqlite_py.cli.endpoints import ClientTlsOptions, driver_settings, parse_endpoints
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, driver_settings, parse_endpoints
 from dqlite_py.cli.shell.file_commands import import_csv
 from dqlite_py.cli.shell.formats import OUTPUT_MODES
 from dqlite_py.cli.shell.sql_file import run_sql_file

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.cli.endpoints import parse_endpoints
+from dqlite_py.admin.remote.endpoints import parse_endpoints
+from dqlite_py.admin.remote.rpc import find_member
 from dqlite_py.cli.main import main
-from dqlite_py.cli.rpc import find_member
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from harness.pki import Authority
 from harness.ports import free_ports
@@ -118,7 +118,7 @@ def test_a_member_with_an_unreachable_client_url_is_not_reported_as_lost(capsys)
 @pytest.mark.ci
 def test_a_hanging_member_is_not_mistaken_for_a_wrong_port(capsys, monkeypatch) -> None:
     for module in ("endpoints", "diagnosis"):
-        monkeypatch.setattr(f"dqlite_py.cli.{module}.PROBE_TIMEOUT_S", 0.2)
+        monkeypatch.setattr(f"dqlite_py.admin.remote.{module}.PROBE_TIMEOUT_S", 0.2)
     with closing(socket.create_server(("127.0.0.1", 0))) as hanging:
         listed = [member(1, "n1", 4), member(2, "n2", hanging.getsockname()[1])]
         with fake_status_servers(FakeStatus(1, "n1", members=listed)) as endpoints:

@@ -10,13 +10,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from dqlite_py.cli.installer.k3s.configuration import Datastore
-from dqlite_py.cli.installer.k3s.migration import Migration
-from dqlite_py.cli.installer.layout import Layout
+from dqlite_py.admin.installer.k3s.configuration import Datastore
+from dqlite_py.admin.installer.k3s.migration import Migration
+from dqlite_py.admin.installer.layout import Layout
 from dqlite_py.cli.main import main
 from dqlite_py.cluster.dismissal import Dismissal, record_dismissal
-from dqlite_py.journal.datadir import DataDir, MemberIdentity
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.replica.journal.datadir import DataDir, MemberIdentity
 
 
 def test_status_advises_a_rejoin_only_while_the_member_is_dismissed(
@@ -26,7 +26,7 @@ def test_status_advises_a_rejoin_only_while_the_member_is_dismissed(
         assert main(["status", f"--endpoints={address}"]) == 1
         return capsys.readouterr().err
 
-    monkeypatch.setattr("dqlite_py.cli.installer.layout._ETC", tmp_path)
+    monkeypatch.setattr("dqlite_py.admin.installer.layout._ETC", tmp_path)
     monkeypatch.setattr(Layout, "state", tmp_path)
     with socket.socket() as own, socket.socket() as other, closing(DataDir.open(OsDisk(), str(Layout().data))) as data:
         for unused in (own, other):
@@ -47,7 +47,7 @@ def test_status_advises_a_rejoin_only_while_the_member_is_dismissed(
 def test_status_tells_a_read_only_disk_from_a_lack_of_permission(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], code: int
 ) -> None:
-    monkeypatch.setattr("dqlite_py.cli.installer.layout._ETC", tmp_path)
+    monkeypatch.setattr("dqlite_py.admin.installer.layout._ETC", tmp_path)
     monkeypatch.setattr(Layout, "state", tmp_path)
     monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(code, "")))
     with socket.socket() as unused:
@@ -63,9 +63,9 @@ def test_status_tells_a_read_only_disk_from_a_lack_of_permission(
 def test_status_quotes_the_error_with_which_the_service_has_exited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], status: str
 ) -> None:
-    monkeypatch.setattr("dqlite_py.cli.installer.layout._ETC", tmp_path)
+    monkeypatch.setattr("dqlite_py.admin.installer.layout._ETC", tmp_path)
     monkeypatch.setattr(Layout, "state", tmp_path)
-    monkeypatch.setattr("dqlite_py.cli.recovery.stopped_services.systemctl", Mock(return_value=f"{status}\n"))
+    monkeypatch.setattr("dqlite_py.admin.recovery.stopped_services.systemctl", Mock(return_value=f"{status}\n"))
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{unused.getsockname()[1]}"
@@ -79,7 +79,7 @@ def test_status_quotes_the_error_with_which_the_service_has_exited(
 def test_status_names_the_commands_that_end_an_interrupted_migration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_finished: bool
 ) -> None:
-    monkeypatch.setattr("dqlite_py.cli.installer.layout._ETC", tmp_path)
+    monkeypatch.setattr("dqlite_py.admin.installer.layout._ETC", tmp_path)
     monkeypatch.setattr(Layout, "state", tmp_path)
     monkeypatch.setattr(Layout, "unit_file", tmp_path / "dqlite-py.service")
     with socket.socket() as unused:

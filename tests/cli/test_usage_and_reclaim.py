@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from dqlite_py.admin.remote.rpc import ServerConnection
 from dqlite_py.cli.main import main
-from dqlite_py.cli.rpc import ServerConnection
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.usage_pb2 import ScanUsageRequest
 from harness.etcd_client import RpcFailed

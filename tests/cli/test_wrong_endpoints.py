@@ -14,18 +14,18 @@ from typing import cast
 import apsw
 import pytest
 
-from dqlite_py.backup import snapshot_file
-from dqlite_py.cli.diagnosis import explain_driver_error
-from dqlite_py.cli.endpoints import parse_endpoints
+from dqlite_py.admin.remote.diagnosis import explain_driver_error
+from dqlite_py.admin.remote.endpoints import parse_endpoints
+from dqlite_py.backup.formats import snapshot_file
 from dqlite_py.cli.main import main
 from dqlite_py.cli.shell.state import ScriptAborted
 from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.replica.contract import SqlConnection
-from dqlite_py.session import exceptions
-from dqlite_py.sql.intent import SqlWriteIntent
-from dqlite_py.sql.machine import enforce_quota
-from dqlite_py.sql.values import encode_error
-from dqlite_py.sqlite.statement_errors import StatementError
+from dqlite_py.replica.sqlite.statement_errors import StatementError
+from dqlite_py.sql.service.intent import SqlWriteIntent
+from dqlite_py.sql.service.machine import enforce_quota
+from dqlite_py.sql.service.values import encode_error
+from dqlite_py.sql.session import exceptions
 from harness.ports import free_ports
 
 SQL = ["sql", "app", "-c", "SELECT 1"]

@@ -10,7 +10,7 @@ import pytest
 from dqlite_py import client
 from dqlite_py.pb import sql_pb2
 from dqlite_py.replica.write.write_queue import database_locked_error
-from dqlite_py.session import writes
+from dqlite_py.sql.session import writes
 from tests.client.single_table import DriverAndFake, connect_with_table, count
 from tests.kit.clients.sql_drivers import Driver
 from tests.kit.fakes.sql_database import FakeDatabase

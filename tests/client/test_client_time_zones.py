@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from harness.processes import Cluster
-from tests.api.hrana.hrana_client import HranaStream
 from tests.kit.clients.sql_drivers import Driver, Opener
 from tests.kit.time_zones import BERLIN, LAGOS, TOKYO, UTC, in_zone
+from tests.server.api.hrana.hrana_client import HranaStream
 
 pytestmark = pytest.mark.process
 

@@ -15,12 +15,12 @@ import pytest
 from sqlalchemy import create_engine, exc
 
 from dqlite_py import client
-from dqlite_py.api.error_codes import STATUS_BY_ERROR
 from dqlite_py.client import sockets
 from dqlite_py.client.grpc_transport import AsyncGrpcTransport, GrpcTransport
-from dqlite_py.session import failover
-from dqlite_py.session.server_errors import describe_failure
-from dqlite_py.session.transport import CallFailed
+from dqlite_py.server.api.error_codes import STATUS_BY_ERROR
+from dqlite_py.sql.session import failover
+from dqlite_py.sql.session.server_errors import describe_failure
+from dqlite_py.sql.session.transport import CallFailed
 from harness.processes import free_ports
 from tests.kit.fakes.sql import FakeSql
 

@@ -19,14 +19,14 @@ from dqlite_py import client
 from dqlite_py.client.grpc_transport import GrpcTransport
 from dqlite_py.client.sockets import BlockingSocket, ClientSocket
 from dqlite_py.errors import ClusterIdMismatch, to_wire
-from dqlite_py.http.grpc.client import GrpcClientConnection
-from dqlite_py.http.grpc.messages import frame_message
-from dqlite_py.http.grpc.service import GrpcError
-from dqlite_py.http.h2 import frames
-from dqlite_py.http.h2.hpack import HeaderEncoder
+from dqlite_py.lib.http.grpc.client import GrpcClientConnection
+from dqlite_py.lib.http.grpc.messages import frame_message
+from dqlite_py.lib.http.grpc.service import GrpcError
+from dqlite_py.lib.http.h2 import frames
+from dqlite_py.lib.http.h2.hpack import HeaderEncoder
 from dqlite_py.pb import sql_pb2
-from dqlite_py.peers.frames import encode_frame
-from dqlite_py.session.transport import EXECUTE_RPC, READ_RPC, CallFailed, run_blocking
+from dqlite_py.replica.peers.frames import encode_frame
+from dqlite_py.sql.session.transport import EXECUTE_RPC, READ_RPC, CallFailed, run_blocking
 from tests.client.single_table import DriverAndFake, connect_with_table, count
 from tests.kit.fakes.sql import FakeSql
 

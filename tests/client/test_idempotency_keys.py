@@ -11,8 +11,8 @@ import grpc
 import pytest
 
 import dqlite_py
-from dqlite_py.session import idempotency_keys
-from dqlite_py.sql import idempotency, idempotency_table
+from dqlite_py.sql.service import idempotency, idempotency_table
+from dqlite_py.sql.session import idempotency_keys
 from tests.kit.fakes.sql import FakeSql
 
 INSERT = "INSERT INTO t VALUES(1)"

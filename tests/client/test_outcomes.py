@@ -11,9 +11,9 @@ import grpc
 import pytest
 
 from dqlite_py import client
-from dqlite_py.session import statements, transaction
-from dqlite_py.sql import values
-from dqlite_py.sqltext import analyze
+from dqlite_py.lib.sqltext import analyze
+from dqlite_py.sql.service import values
+from dqlite_py.sql.session import statements, transaction
 from harness.ports import free_ports
 from tests.client.single_table import DriverAndFake, connect_with_table, count
 from tests.kit.clients.sql_drivers import Driver

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.session import transport
+from dqlite_py.sql.session import transport
 from harness.pki import Authority
 from harness.processes import Cluster
 from harness.tls_servers import secure_cluster

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import dqlite_py
-from dqlite_py import sqltext
+from dqlite_py.lib import sqltext
 from dqlite_py.pb import sql_pb2
 from tests.kit.fakes import sql as fake_sql
 from tests.kit.fakes.sql import FakeSql

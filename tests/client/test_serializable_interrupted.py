@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py import client, connect
-from dqlite_py.session.transaction import ClientTransaction
+from dqlite_py.sql.session.transaction import ClientTransaction
 from tests.kit.fakes.sql import FakeSql
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.client import InterfaceError, connect
-from dqlite_py.session.settings import Consistency, Settings, parse_addresses
+from dqlite_py.sql.session.settings import Consistency, Settings, parse_addresses
 
 
 def test_all_settings_can_be_given_in_a_url() -> None:

@@ -8,10 +8,10 @@ from contextlib import closing
 import pytest
 
 import dqlite_py
-from dqlite_py.http.grpc.client import GrpcClientConnection
-from dqlite_py.http.h2 import frames
-from dqlite_py.http.h2.hpack import HeaderEncoder
-from dqlite_py.http.h2.settings import PingPolicy
+from dqlite_py.lib.http.grpc.client import GrpcClientConnection
+from dqlite_py.lib.http.h2 import frames
+from dqlite_py.lib.http.h2.hpack import HeaderEncoder
+from dqlite_py.lib.http.h2.settings import PingPolicy
 from harness.processes import Cluster
 
 

@@ -1,4 +1,4 @@
-"""Behaviour of the dialects that SQLAlchemy's own suite (tests/alchemy) omits, and Alembic."""
+"""Behaviour of the dialects that SQLAlchemy's own suite (tests/interop/alchemy) omits, and Alembic."""
 
 from __future__ import annotations
 

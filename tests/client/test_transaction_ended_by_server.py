@@ -8,8 +8,8 @@ import pytest
 
 from dqlite_py import client, connect
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session.transaction import ClientTransaction
-from dqlite_py.sqlite.statement_errors import SQLITE_INTERRUPT, SQLITE_TOOBIG
+from dqlite_py.replica.sqlite.statement_errors import SQLITE_INTERRUPT, SQLITE_TOOBIG
+from dqlite_py.sql.session.transaction import ClientTransaction
 from tests.kit.fakes.sql import FakeSql
 
 

@@ -103,7 +103,9 @@ def main(address: str, *files: str) -> None:
             driver.connect(url, cafile=files[3])
         except driver.OperationalError as error:
             print(error)
-    imported = {name.removeprefix("dqlite_py.system.") for name in sys.modules if name.startswith("dqlite_py.system.")}
+    imported = {
+        name.removeprefix("dqlite_py.lib.system.") for name in sys.modules if name.startswith("dqlite_py.lib.system.")
+    }
     assert imported == {"time_zone", *(("tls", "tls.trust", "tls.pem", "tls.der", "memory_file") if files else ())}
 
 

@@ -15,8 +15,8 @@ from dqlite_py.cluster.admission import JoinService
 from dqlite_py.cluster.join_protocol import JoinRequest, JoinResponse
 from dqlite_py.cluster.promotion import LearnerPromoter
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import load
 from dqlite_py.errors import InvalidSetting, LeaderChanged, UnhealthyCluster
+from dqlite_py.lib.config import load
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.replica import Replica

@@ -24,8 +24,8 @@ from dqlite_py.cluster.initial_state import ClusterOrigin
 from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeRejected, derive_probe_key, send_probe, serve_probe
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
-from dqlite_py.peers.frames import read_frame_body
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.peers.frames import read_frame_body
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.network import SimNetwork, SimStream
 

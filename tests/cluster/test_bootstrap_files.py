@@ -10,8 +10,8 @@ import pytest
 from dqlite_py.cluster import initial_state as origins
 from dqlite_py.cluster.initial_state import ClusterOrigin, MemberWithoutData
 from dqlite_py.errors import CorruptFile
-from dqlite_py.journal.datadir import CLUSTER_ORIGIN_FILE, DISK_ID_FILE, MISSING_MEMBER_FILE, DataDir
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.journal.datadir import CLUSTER_ORIGIN_FILE, DISK_ID_FILE, MISSING_MEMBER_FILE, DataDir
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 
 MEMBERS = (

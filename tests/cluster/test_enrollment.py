@@ -16,7 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 import dqlite_py as driver
-from dqlite_py.cli import provision
+from dqlite_py.admin.installer import provision
 from dqlite_py.cluster import enrollment
 from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFrame

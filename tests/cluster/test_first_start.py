@@ -12,11 +12,11 @@ from dqlite_py.cluster import first_start, initial_state, tokens
 from dqlite_py.cluster.first_start import StartMode
 from dqlite_py.cluster.initial_state import MemberWithoutData
 from dqlite_py.cluster.join_protocol import JoinResponse
-from dqlite_py.config import ServerConfig, load
 from dqlite_py.errors import DiskFailed, StartRefused
-from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.lib.config import ServerConfig, load
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.journal.manifest import LogManifest
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from dqlite_py.server import startup
 from dqlite_py.server.startup import open_or_join_cluster
 from tests.kit.simulation.cluster import SMALL_STORAGE

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.config.data_directory import followed_address
+from dqlite_py.lib.config.data_directory import followed_address
 from harness import released
 from harness.machines import Machine, Machines
 from harness.processes import eventually

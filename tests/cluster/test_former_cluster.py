@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cluster.former_cluster import FormerCluster, FormerClusterFile
-from dqlite_py.config import load
 from dqlite_py.errors import StartRefused
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.lib.config import load
+from dqlite_py.lib.system.disk import OsDisk
 
 URL = "http://127.0.0.1:12380"
 FORMER = FormerCluster(5, 6, [URL], [], is_removed=True)

@@ -17,13 +17,13 @@ from dqlite_py.cluster.admission import JoinService
 from dqlite_py.cluster.join_protocol import JoinRequest, JoinResponse
 from dqlite_py.cluster.joiner import CHALLENGE_METHOD, REDEEM_METHOD, ServerTrust, establish_trust, join_cluster
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
+from dqlite_py.lib.config import Endpoint
+from dqlite_py.lib.system.clock import SystemClock
+from dqlite_py.lib.system.tls.authority import find_ca_bundle
+from dqlite_py.lib.system.tls.contexts import TlsFiles, server_context
+from dqlite_py.lib.system.tls.self_signed import ensure_key_pair, now_utc
 from dqlite_py.pb import join_pb2
-from dqlite_py.system.clock import SystemClock
-from dqlite_py.system.tls.authority import find_ca_bundle
-from dqlite_py.system.tls.contexts import TlsFiles, server_context
-from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
 from harness.pki import Authority, KeyPair
 from tests.cluster.member_list_replica import MemberListReplica
 

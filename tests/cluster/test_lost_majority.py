@@ -14,10 +14,10 @@ from harness.etcd_client import EtcdClient, RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually, run
 from harness.products import Options
 from harness.recovery import reset
-from tests.api.sql_http.http_client import send_request
 from tests.kit.altered import altered
 from tests.kit.clients.scraping import scrape
 from tests.kit.clients.workload import WriteOutcomes, Writers, read_all
+from tests.server.api.sql_http.http_client import send_request
 
 pytestmark = pytest.mark.process
 

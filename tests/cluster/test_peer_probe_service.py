@@ -14,9 +14,9 @@ from dqlite_py.cluster.bootstrap import ADMISSION_REQUEST, DESCRIBE_REQUEST, Boo
 from dqlite_py.cluster.initial_state import ClusterOrigin
 from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, ProbeRejected, derive_probe_key, send_probe
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.peers.frames import encode_frame, read_frame_body
-from dqlite_py.peers.handshake import PEER_PROBE_MAGIC
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.peers.frames import encode_frame, read_frame_body
+from dqlite_py.replica.peers.handshake import PEER_PROBE_MAGIC
 from dqlite_py.replica.replica import Replica
 from tests.cluster.member_list_replica import MemberListReplica
 from tests.kit.simulation.loop import SimClock, run_virtual

@@ -12,15 +12,15 @@ from dqlite_py.cluster import initial_state, reset, tokens
 from dqlite_py.cluster.initial_state import ClusterOrigin, founder_state, load_origin, store_initial_state
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.journal.log_writer import AppendBatch
-from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, HardState, encode_conf_change
 from dqlite_py.replica.consensus.member_changes import MemberChangeContext, encode_change_context
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.datadir import DataDir
+from dqlite_py.replica.journal.log_writer import AppendBatch
+from dqlite_py.replica.journal.manifest import LogManifest
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from tests.kit.simulation.cluster import SMALL_STORAGE
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 

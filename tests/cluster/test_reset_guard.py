@@ -11,11 +11,11 @@ import pytest
 from dqlite_py.cluster import survey
 from dqlite_py.cluster.reset import SurvivingMember
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.journal.datadir import MemberIdentity
+from dqlite_py.lib.system.network import TcpNetwork
 from dqlite_py.replica.consensus.log_extent import LogIndexRange
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.journal.datadir import MemberIdentity
 from dqlite_py.server.reset_safety import MemberProbeResult, ProbeOutcome, first_result, reset_refusal_reason
-from dqlite_py.system.network import TcpNetwork
 from harness.processes import Cluster
 from harness.recovery import reset
 

@@ -13,9 +13,9 @@ from dqlite_py.cluster.presence import Branch, Lineage, LogPosition, Presence
 from dqlite_py.cluster.rival_tracker import YOUTH_S, RivalTracker, Surroundings
 from dqlite_py.cluster.rivalry import Relation, compare_logs, may_lack_writes, must_yield, relation
 from dqlite_py.cluster.survey import Reply
+from dqlite_py.lib.system.interfaces import Address, Interface, Network, ServerRoute
+from dqlite_py.lib.system.local_faults import route_fault
 from dqlite_py.replica.contract import Member
-from dqlite_py.system.interfaces import Address, Interface, Network, ServerRoute
-from dqlite_py.system.local_faults import route_fault
 
 OWN = Presence(7, 1, "a", "n1", ("https://n1:2380",), member_ids=(1, 2, 3), voter_ids=(1, 2, 3), has_leader=True)
 ETHERNET = Interface("eth0", (Address("10.0.0.1"),))

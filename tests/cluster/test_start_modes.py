@@ -14,8 +14,8 @@ from dqlite_py.cluster.first_start import (
     has_mutual_peer_tls,
     ignored_settings,
 )
-from dqlite_py.config import JoinConfig, TlsConfig, load
 from dqlite_py.errors import InvalidSetting, StartRefused
+from dqlite_py.lib.config import JoinConfig, TlsConfig, load
 
 NOTHING = JoinConfig()
 INIT = JoinConfig(cluster_init=True, token="open-sesame")

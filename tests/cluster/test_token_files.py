@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.config import load
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.journal import token_file
+from dqlite_py.lib.config import load
+from dqlite_py.replica.journal import token_file
 
 
 def read(path: Path) -> str:

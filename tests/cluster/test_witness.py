@@ -63,9 +63,9 @@ def test_every_member_list_marks_the_witness(site: WitnessCluster) -> None:
 def test_status_on_the_machine_of_a_witness_points_to_its_health_page(
     site: WitnessCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("dqlite_py.cli.diagnosis.DEFAULT_METRICS_PORT", site.witness.address.metrics_port)
+    monkeypatch.setattr("dqlite_py.admin.remote.diagnosis.DEFAULT_METRICS_PORT", site.witness.address.metrics_port)
     nobody = site.witness.address.client
-    monkeypatch.setattr("dqlite_py.cli.diagnosis.DEFAULT_CLIENT_PORT", int(nobody.rpartition(":")[2]))
+    monkeypatch.setattr("dqlite_py.admin.remote.diagnosis.DEFAULT_CLIENT_PORT", int(nobody.rpartition(":")[2]))
     assert main(["status", "--endpoints", nobody]) == 1
     stderr = capsys.readouterr().err
     assert "witness" in stderr

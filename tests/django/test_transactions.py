@@ -20,9 +20,9 @@ from django.db.utils import ConnectionHandler  # noqa: E402
 from django.test.utils import CaptureQueriesContext  # noqa: E402
 
 from dqlite_py.django.client import DatabaseClient, connection_url  # noqa: E402
-from dqlite_py.session import deferred  # noqa: E402
-from dqlite_py.session.transaction import ClientTransaction  # noqa: E402
-from dqlite_py.sql.read_transactions import ReadTransaction  # noqa: E402
+from dqlite_py.sql.service.read_transactions import ReadTransaction  # noqa: E402
+from dqlite_py.sql.session import deferred  # noqa: E402
+from dqlite_py.sql.session.transaction import ClientTransaction  # noqa: E402
 from harness.processes import free_ports  # noqa: E402
 from tests.kit.django_settings import SHOP, configure  # noqa: E402
 from tests.kit.single_member import SingleMember  # noqa: E402
@@ -262,7 +262,7 @@ def test_a_block_does_not_move_to_a_state_in_which_its_query_fails(shop, change,
 @pytest.mark.usefixtures("sales")
 def test_a_query_that_fails_in_both_states_does_not_hold_a_block_back(shop, monkeypatch, is_replayable):
     if not is_replayable:
-        monkeypatch.setattr("dqlite_py.session.transaction.MAX_REPLAY_REQUESTS", 0)
+        monkeypatch.setattr("dqlite_py.sql.session.transaction.MAX_REPLAY_REQUESTS", 0)
     requests, query = [], ReadTransaction.query
     monkeypatch.setattr(ReadTransaction, "query", lambda *arguments: requests.append(1) or query(*arguments))
     with transaction.atomic():

@@ -16,17 +16,17 @@ and how the block runs:
 - ``needs=PROGRAM``: the block runs only if this program is installed.
 - ``long``: the block runs only with ``--long``.
 - ``unrun``: this runner skips the block, for example because it installs software.
-- ``installed``: tests/install/test_ca.py runs the block on a cluster that install.sh created, even
+- ``installed``: tests/admin/installer/test_ca.py runs the block on a cluster that install.sh created, even
   if it is ``unrun`` here.
-- ``k3s``: tests/install/test_real_k3s*.py run the block with real k3s servers, even if it is
+- ``k3s``: tests/admin/installer/test_real_k3s*.py run the block with real k3s servers, even if it is
   ``unrun`` here. They find it by the heading of its section.
 - ``service=NAME``: the block is a step of a procedure for installed services, which tests run with
-  ``follow`` of tests/install/recovery_pages.py.
-- ``library``: tests/libraries/test_libraries_page.py runs the block, with the extra ``libraries``.
-- ``client=LANGUAGE``, ``balancer``: tests/libsql_clients runs the block, with that client or HAProxy.
-- ``package``: tests/install/test_system_packages.py runs the block.
-- ``firewall=NAME``: tests/install/test_firewalls.py runs the block, with that firewall.
-- ``kubeadm``, ``kubeadm-undo``: tests/install/test_kubeadm_migration.py runs the block.
+  ``follow`` of tests/admin/installer/recovery_pages.py.
+- ``library``: tests/interop/libraries/test_libraries_page.py runs the block, with the extra ``libraries``.
+- ``client=LANGUAGE``, ``balancer``: tests/interop/libsql_clients runs the block, with that client or HAProxy.
+- ``package``: tests/admin/installer/test_system_packages.py runs the block.
+- ``firewall=NAME``: tests/admin/installer/test_firewalls.py runs the block, with that firewall.
+- ``kubeadm``, ``kubeadm-undo``: tests/admin/installer/test_kubeadm_migration.py runs the block.
 
 Every machine has the files ``token`` and ``root-password``, which the reader of getting-started.md copies there.
 """

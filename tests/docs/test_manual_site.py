@@ -15,7 +15,7 @@ from harness import REPOSITORY
 from tests.docs.pages import DOCS
 from tests.docs.site_links import broken_links
 from tests.kit.requirements import require_module, require_program, requires
-from tests.status.chromium import CHROMIUM, Chromium
+from tests.server.status.chromium import CHROMIUM, Chromium
 
 PAGE_BY_TERM = {
     "high availability": "high-availability.html",

@@ -9,10 +9,10 @@ import pytest
 
 from harness.machines import Machines
 from harness.products import etcd_binary
+from tests.admin.transfer.kine_writer import KineWriter, list_at_revision
 from tests.docs.certificates import create_certificates
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, PageRunner, code_blocks
 from tests.kit.requirements import ETCD, requires
-from tests.transfer.kine_writer import KineWriter, list_at_revision
 
 ROWS = 2000
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.config.sources import flag_names
+from dqlite_py.lib.config.sources import flag_names
 from harness import REPOSITORY
 from harness.machines import Machines
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, RUNNER_BY_LANGUAGE, CodeBlock, PageRunner, anchors, code_blocks

@@ -36,7 +36,10 @@ def test_the_readme_is_a_first_screen_that_links_to_the_five_pages() -> None:
 @pytest.mark.parametrize("name", MAX_WORDS_BY_PAGE)
 def test_a_test_with_systemd_names_each_command_that_needs_an_installation(name: str) -> None:
     """Those tests are long, so this one notices early if a page and its tests have drifted apart."""
-    page, source = DOCS / name, "".join(file.read_text() for file in (REPOSITORY / "tests/install").glob("*.py"))
+    page, source = (
+        DOCS / name,
+        "".join(file.read_text() for file in (REPOSITORY / "tests/admin/installer").glob("*.py")),
+    )
     headings = [one for one in re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE) if f'"{one}"' in source]
     named = {block for heading in headings for block in code_blocks(page, heading) if "k3s" in block.words}
     procedures = re.findall(r'follow\("([\w-]+)"', source)

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from dqlite_py.cluster.promotion import LearnerPromoter
-from dqlite_py.system.disk import OsDisk
-from dqlite_py.watch.hub import WatchHub
+from dqlite_py.etcd.watch.hub import WatchHub
+from dqlite_py.lib.system.disk import OsDisk
 
 WATCHERS_BYTES = 4000  # four watchers
 JOIN_ABANDONED_AFTER_S = 5.0

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from sys import getsizeof
 from typing import Any
 
-from dqlite_py.user_sql.statements import ExecutionResult, Parameters, Row, RowConsumer, StatementRunner
+from dqlite_py.sql.engine.statements import ExecutionResult, Parameters, Row, RowConsumer, StatementRunner
 
 
 @dataclass(slots=True)

@@ -8,10 +8,10 @@ import sys
 from collections.abc import Sequence
 from functools import cache
 
-from dqlite_py.sqlite.connections import SQLITE_VERSION
+from dqlite_py.replica.sqlite.connections import SQLITE_VERSION
 from harness.products import Address, Dqlite, Options
 from harness.toolchains import python_packages
-from tests.interop import INTEROP
+from tests.interop.clients import INTEROP
 from tests.kit.requirements import requires, unavailable
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 
 import dqlite_py
-from dqlite_py.session import admin
+from dqlite_py.sql.session import admin
 from harness.embedded import url as free_url
 
 TIMEOUT_S = 60

@@ -53,7 +53,7 @@ class MutatedFile:
     @property
     def suites(self) -> tuple[str, ...]:
         """The directories or patterns of the tests for this file's package, most relevant first."""
-        return _SUITES.get(self.file.partition("/")[0], ())
+        return _SUITES.get("/".join(self.file.split("/")[:2])) or _SUITES.get(self.file.partition("/")[0], ())
 
 
 class Sources:
@@ -151,16 +151,16 @@ def _dumped(statements: Sequence[ast.stmt]) -> list[str]:
 _RULES: Final = "tests/replica/test_replica_[irm]*.py"  # directed; the rest are simulations
 _SUITES: Final = {
     "raft": ("tests/raft", _RULES),
-    "journal": ("tests/journal", _RULES),
-    "seams.py": ("tests/journal", _RULES),
-    "vfs": ("tests/vfs", "tests/sqlite", "tests/user_sql", _RULES),
-    "user_sql": ("tests/sqlite", "tests/user_sql", "tests/sql", _RULES),
-    "sqlite": ("tests/sqlite", "tests/user_sql", "tests/vfs", "tests/kv", _RULES),
+    "replica/journal": ("tests/replica/journal", _RULES),
+    "lib/seams.py": ("tests/replica/journal", _RULES),
+    "vfs": ("tests/vfs", "tests/replica/sqlite", "tests/sql/engine", _RULES),
+    "sql/engine": ("tests/replica/sqlite", "tests/sql/engine", "tests/sql/service", _RULES),
+    "replica/sqlite": ("tests/replica/sqlite", "tests/sql/engine", "tests/vfs", "tests/etcd/kv", _RULES),
     "replica": (_RULES, "tests/replica", "tests/simulation"),
-    "kv": ("tests/kv", "tests/auth", _RULES),
-    "auth": ("tests/auth",),
-    "api": ("tests/auth", "tests/api"),
-    "lease": ("tests/lease",),
-    "concurrency": ("tests/concurrency",),
-    "watch": ("tests/watch",),
+    "etcd/kv": ("tests/etcd/kv", "tests/etcd/auth", _RULES),
+    "etcd/auth": ("tests/etcd/auth",),
+    "server/api": ("tests/etcd/auth", "tests/server/api"),
+    "etcd/lease": ("tests/etcd/lease",),
+    "etcd/concurrency": ("tests/etcd/concurrency",),
+    "etcd/watch": ("tests/etcd/watch",),
 }

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dqlite_py.lease.service import LeaseService, LeaseStore
+from dqlite_py.etcd.lease.service import LeaseService, LeaseStore
 from dqlite_py.pb import rpc_pb2
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.scenarios import assert_identical, leader_of, run_scenario

@@ -8,10 +8,10 @@ from contextvars import copy_context
 from typing import Any
 
 from dqlite_py.errors import ServerStopped
-from dqlite_py.loop.client_context import CURRENT_CLIENT
+from dqlite_py.lib.loop.client_context import CURRENT_CLIENT
+from dqlite_py.replica.sqlite.readers import ReadCancellation
 from dqlite_py.replica.storage.handles import DatabaseHandles
 from dqlite_py.replica.storage.read_scheduler import ReadScheduler
-from dqlite_py.sqlite.readers import ReadCancellation
 
 
 class TimedWorker:

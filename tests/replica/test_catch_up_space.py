@@ -12,13 +12,13 @@ import pytest
 
 from dqlite_py.cluster import reset
 from dqlite_py.errors import DqliteError, PeerFailed, StartRefused
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.journal.discard_marker import MARKER_FILE
 from dqlite_py.replica.apply import space_monitor
 from dqlite_py.replica.copy import page_reuse
 from dqlite_py.replica.copy.snapshot_format import encode_header
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
+from dqlite_py.replica.journal.datadir import DataDir
+from dqlite_py.replica.journal.discard_marker import MARKER_FILE
 from dqlite_py.replica.witness import WitnessLogLimits
 from tests.kit.simulation.cluster import SMALL_STORAGE
 from tests.kit.simulation.disk import PowerCut, no_space

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.replica.consensus.cluster_time import CLOCK_TOLERANCE_S, ClockOffset, majority_clock_offset_s
+from dqlite_py.replica.peers.wall_clock import PeerClockEstimate
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join
 from tests.kit.simulation.loop import VirtualLoop

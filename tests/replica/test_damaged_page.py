@@ -11,9 +11,9 @@ import pytest
 
 import dqlite_py
 from dqlite_py.cli.main import main
-from dqlite_py.journal import base_index
-from dqlite_py.journal.checksum_file import ChecksumFile
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.replica.journal import base_index
+from dqlite_py.replica.journal.checksum_file import ChecksumFile
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_all_as
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite, Options

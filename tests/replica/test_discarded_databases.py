@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 from dqlite_py.errors import DatabasesDiscarded, NoLeader, PeerFailed
-from dqlite_py.kv.hashkv import CorruptionChecker
+from dqlite_py.etcd.kv.hashkv import CorruptionChecker
 from dqlite_py.pb import rpc_pb2, sql_pb2
 from dqlite_py.replica.core.catch_up import Cause
 from tests.kit.simulation.scenarios import assert_identical, isolate, leader_of, run_scenario

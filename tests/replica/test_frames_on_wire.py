@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.journal import manifest
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.lib.system.disk import OsDisk
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.core.entries import CreateDatabaseEntry, FramesEntry, decode
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.replica.journal import manifest
+from dqlite_py.replica.journal.datadir import DataDir
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from dqlite_py.vfs import frames
 from harness.processes import Cluster
 from harness.products import Dqlite, Options

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import OutOfDescriptors
-from dqlite_py.sqlite.database import Database
+from dqlite_py.replica.sqlite.database import Database
 from tests.kit.simulation.scenarios import leader_of, others_than
 from tests.simulation import availability
 from tests.simulation.availability import Scenario

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.journal import manifest as manifests
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog, StampState
+from dqlite_py.replica.journal import manifest as manifests
 from harness import released
 from harness.released import FIRST, SECOND, THIRD
 from tests.kit.simulation.cluster import SimCluster, SimReplica

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import DiskFailed
-from dqlite_py.journal.log_writer import AppendBatch
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.consensus.log_dispatcher import LogWriteDispatcher
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.journal.log_writer import AppendBatch
 
 LIMITS = ReplicaLimits(max_inline_log_write_bytes=1000, max_inline_log_write_s=0.002)
 

@@ -3,7 +3,7 @@
 Each scenario builds the situation in which that library loses an acknowledged write or returns a
 stale value, and asserts what must happen here instead. The numbers are those of the table in the
 decision. Faults on disk are in ``test_losses_of_pysyncobj_on_disk.py``. Faults between two members
-are in the files whose names begin like this one's, here and in ``tests/peers``.
+are in the files whose names begin like this one's, here and in ``tests/replica/peers``.
 """
 
 from __future__ import annotations

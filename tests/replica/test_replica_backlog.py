@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import NoLeader, OutcomeUnknown, RequestRefused, RequestTimeout, RequestTooLarge, TooManyRequests
-from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
+from dqlite_py.lib.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario, slow_down

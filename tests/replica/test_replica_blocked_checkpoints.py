@@ -12,12 +12,12 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.loop.tenants import CURRENT_TENANT, Tenant
+from dqlite_py.lib.loop.tenants import CURRENT_TENANT, Tenant
+from dqlite_py.replica.sqlite.database import Database
+from dqlite_py.replica.sqlite.readers import ReadCancellation
+from dqlite_py.replica.sqlite.supervisor import DETACH_ON_ABANDONMENT, ThreadAbandoned
+from dqlite_py.replica.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.readers import ReadCancellation
-from dqlite_py.sqlite.supervisor import DETACH_ON_ABANDONMENT, ThreadAbandoned
-from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.scenarios import (
     assert_identical,

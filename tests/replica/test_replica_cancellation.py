@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.journal.log_writer import LogStorageLimits
+from dqlite_py.replica.journal.log_writer import LogStorageLimits
 from tests.kit.simulation import cluster as sim_cluster
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
 from tests.kit.simulation.scenarios import (

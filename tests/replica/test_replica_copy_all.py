@@ -11,9 +11,9 @@ import apsw
 import pytest
 
 from dqlite_py.errors import CopyRefused, DiskFailed, TooManyRequests
-from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
 from dqlite_py.replica.core.entries import TransactionPartEntry, decode
+from dqlite_py.replica.journal.datadir import EXPORT_DIRECTORY
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario, settle_follower
 from tests.kit.simulation.sql_cluster import NAME, SqlCluster, execute

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.peers.contract import UPGRADE_ADVICE
+from dqlite_py.lib.system.clock import SystemClock
 from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.network.peer_events import MAX_TRACKED_REJECTIONS, REJECTION_LOG_QUIET_S, RejectionLogLimiter
 from dqlite_py.replica.network.reachability import PeerView
-from dqlite_py.system.clock import SystemClock
+from dqlite_py.replica.peers.contract import UPGRADE_ADVICE
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario
 from tests.replica.replica_env import partial_env

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.errors import DiskFailed, LeaderChanged
-from dqlite_py.user_sql import direct_query
-from dqlite_py.user_sql.direct_query import DirectQueryResult, run_direct_query
+from dqlite_py.sql.engine import direct_query
+from dqlite_py.sql.engine.direct_query import DirectQueryResult, run_direct_query
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, outcome_of, run_scenario
 

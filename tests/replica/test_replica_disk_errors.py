@@ -16,7 +16,7 @@ from dqlite_py.errors import (
     DiskFailed,
     DiskFull,
 )
-from dqlite_py.loop.tenants import CURRENT_TENANT, Tenant
+from dqlite_py.lib.loop.tenants import CURRENT_TENANT, Tenant
 from dqlite_py.replica.core.free_space import SpaceReport, require_statement_journal_space
 from dqlite_py.replica.core.owned_tasks import OwnedTasks
 from dqlite_py.replica.write.space_ledger import DiskCost, SpaceLedger

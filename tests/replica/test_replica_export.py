@@ -18,10 +18,10 @@ from dqlite_py.errors import (
     NoLeader,
     TooManyRequests,
 )
-from dqlite_py.journal.datadir import EXPORT_DIRECTORY
-from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.etcd.kv.machine import EtcdStateMachine
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
+from dqlite_py.replica.journal.datadir import EXPORT_DIRECTORY
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.scenarios import (

@@ -15,9 +15,9 @@ from dqlite_py.errors import (
     RequestTimeout,
     TransactionEnded,
 )
+from dqlite_py.replica.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
+from dqlite_py.replica.sqlite.statement_errors import StatementAbandoned, abandoned_statement_error
 from dqlite_py.replica.write.write_lock import InteractiveTransaction
-from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY
-from dqlite_py.sqlite.statement_errors import StatementAbandoned, abandoned_statement_error
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.replicated import statement
 from tests.kit.simulation.scenarios import (
@@ -26,7 +26,7 @@ from tests.kit.simulation.scenarios import (
     run_scenario,
 )
 from tests.replica.user_databases import create_database, rows
-from tests.sql.table_scenes import play_sql
+from tests.sql.service.table_scenes import play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(1)"
 LONG_DELAY = replace(SMALL_LIMITS, pipelined_commit_delay_s=5.0)

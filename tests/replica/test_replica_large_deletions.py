@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import NoSpace, OutcomeUnknown, RequestRefused
-from dqlite_py.kv import compaction, compactor, count_cache, leases, store
-from dqlite_py.lease.service import LeaseService
+from dqlite_py.etcd.kv import compaction, compactor, count_cache, leases, store
+from dqlite_py.etcd.lease.service import LeaseService
+from dqlite_py.etcd.watch import history
+from dqlite_py.etcd.watch.hub import WatchHub, WatchLimits
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import Message, MessageKind
-from dqlite_py.watch import history
-from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.fakes.single_etcd import op_delete, op_put
 from tests.kit.fakes.watching import WatchClient
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica

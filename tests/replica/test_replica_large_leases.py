@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import LeaseNotFound, RequestTooLarge
-from dqlite_py.kv import leases, store
-from dqlite_py.kv.commands import KvCommand, KvCommandKind
-from dqlite_py.kv.service import AuthCommandWriter
-from dqlite_py.lease.service import LeaseService
+from dqlite_py.etcd.kv import leases, store
+from dqlite_py.etcd.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.etcd.kv.service import AuthCommandWriter
+from dqlite_py.etcd.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2
-from tests.auth.accounts import SETUP_REQUESTS
+from tests.etcd.auth.accounts import SETUP_REQUESTS
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import leader_of, outcome_of, put, run_scenario
 from tests.replica.lease_scenes import LIMITS, lease_service, play_with_leases, put_of, running

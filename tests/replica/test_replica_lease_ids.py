@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from dqlite_py.lease.service import LeaseService
+from dqlite_py.etcd.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import outcome_of, put, slow_down

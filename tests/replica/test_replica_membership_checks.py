@@ -25,7 +25,7 @@ from dqlite_py.errors import (
     TooManyLearners,
     UnhealthyCluster,
 )
-from dqlite_py.loop.deadlines import RequestDeadline
+from dqlite_py.lib.loop.deadlines import RequestDeadline
 from dqlite_py.raft import ConfChange, ConfChangeKind, ProposalDropped
 from dqlite_py.replica.consensus.member_changes import (
     MemberChangeContext,

@@ -12,17 +12,17 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import CorruptFile, DiskFailed
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Message, MessageKind
 from dqlite_py.raft.election import TRANSFER_CONTEXT
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.datadir import DataDir
+from dqlite_py.replica.journal.raft_storage import RaftStorage
+from dqlite_py.replica.sqlite.database import CheckpointResult
 from dqlite_py.replica.storage.database_set import require_base_index_committed
 from dqlite_py.replica.storage.hosted_database import SpeculativeBatch
-from dqlite_py.sqlite.database import CheckpointResult
 from tests.kit.simulation.cluster import SMALL_STORAGE, SimCluster, SimReplica
 from tests.kit.simulation.disk import SimulatedDisk
 from tests.kit.simulation.loop import SimClock

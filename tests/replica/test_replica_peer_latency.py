@@ -9,11 +9,11 @@ from typing import Any, cast
 import pytest
 
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.peers.contract import TransportCounters
 from dqlite_py.raft import RawNode
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor, recommended_election_timeout_ms
-from dqlite_py.status.findings import ClusterView, ServerReport, diagnose_cluster
+from dqlite_py.replica.peers.contract import TransportCounters
+from dqlite_py.server.status.findings import ClusterView, ServerReport, diagnose_cluster
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.loop import run_virtual
 from tests.raft.cluster import Cluster

@@ -13,10 +13,10 @@ import pytest
 
 from dqlite_py.errors import BatchTooLarge, InvariantBroken, RequestTimeout, RequestTooLarge, TooManyRequests
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.sqlite.database import BatchOutcome
 from dqlite_py.replica.storage.hosted_database import FileDamage
 from dqlite_py.replica.write.pipeline import WritePipeline
 from dqlite_py.replica.write.space_ledger import SpaceLedger
-from dqlite_py.sqlite.database import BatchOutcome
 from tests.kit.simulation.loop import run_virtual
 from tests.replica.replica_env import partial_env
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import ReadInterrupted, TooManyRequests
-from dqlite_py.loop import client_context
-from dqlite_py.loop.tenants import CURRENT_TENANT, Tenant
+from dqlite_py.lib.loop import client_context
+from dqlite_py.lib.loop.tenants import CURRENT_TENANT, Tenant
 from dqlite_py.replica.storage import read_scheduler
 from dqlite_py.replica.storage.handles import Phase
 from tests.kit.simulation.loop import run_virtual

@@ -15,12 +15,12 @@ import msgpack
 import pytest
 
 from dqlite_py.errors import CopyRefused, CorruptFile, DamagedPage, NoIntactCopy, SnapshotDamaged
-from dqlite_py.journal.datadir import REPAIR_DIRECTORY
 from dqlite_py.raft import MessageKind
 from dqlite_py.replica.copy.scrubber import find_btree_damage
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.journal.datadir import REPAIR_DIRECTORY
 from dqlite_py.replica.storage import hosted_database
 from dqlite_py.vfs.checksums import UNKNOWN_CHECKSUM, DamagedPageError
 from tests.kit.simulation.cluster import SimCluster, SimReplica

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import CorruptFile, DqliteError
-from dqlite_py.journal import base_index, manifest
-from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.journal import base_index, manifest
+from dqlite_py.replica.journal.base_index import BaseIndex
+from dqlite_py.replica.journal.raft_storage import RaftStorage
+from dqlite_py.replica.sqlite.database import Database
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.sqlite.database import Database
 from tests.kit.simulation.cluster import SMALL_LIMITS, SMALL_STORAGE, SimCluster, SimReplica
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 from tests.kit.simulation.scenarios import (

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.errors import LeaderChanged
-from dqlite_py.kv import leases
-from dqlite_py.lease.service import LeaseStore
+from dqlite_py.etcd.kv import leases
+from dqlite_py.etcd.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Message, MessageKind
 from tests.kit.simulation.cluster import SimCluster, SimReplica

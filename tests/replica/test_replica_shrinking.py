@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import Compacted, DqliteError
-from dqlite_py.kv.maintenance import KeyspaceMaintenance
-from dqlite_py.kv.shrinker import AutoShrinker, ShrinkLimits
+from dqlite_py.etcd.kv.maintenance import KeyspaceMaintenance
+from dqlite_py.etcd.kv.shrinker import AutoShrinker, ShrinkLimits
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import assert_identical, put, run_scenario

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from dqlite_py.errors import NoSpace
-from dqlite_py.kv.maintenance import KeyspaceMaintenance
+from dqlite_py.etcd.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.network.reachability import ADVICE_HANDSHAKE_FAILS, ADVICE_SILENT

@@ -15,8 +15,6 @@ import msgpack
 import pytest
 
 from dqlite_py.errors import CopyRefused, DqliteError, InvariantBroken, NewerFormat, PeerFailed, SnapshotDamaged
-from dqlite_py.journal.checksum_file import ChecksumFile
-from dqlite_py.journal.datadir import DataDir
 from dqlite_py.raft import ConfState
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.copy.snapshot_format import (
@@ -34,6 +32,8 @@ from dqlite_py.replica.copy.snapshot_receiver import SnapshotReceiver
 from dqlite_py.replica.core import catalog, entries
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.owned_tasks import FileWorker
+from dqlite_py.replica.journal.checksum_file import ChecksumFile
+from dqlite_py.replica.journal.datadir import DataDir
 from tests.kit.simulation.disk import SimulatedDisk, no_space
 from tests.kit.simulation.loop import SimWorkers, run_virtual
 from tests.kit.simulation.scenarios import LateStartWorker, outcome_of

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from dqlite_py.lib.seams import delay_to_next_multiple
 from dqlite_py.replica.consensus.ticker import RaftTicker
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import OwnedTasks
-from dqlite_py.seams import delay_to_next_multiple
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.loop import SimClock, run_virtual
 from tests.kit.simulation.scenarios import leader_of, others_than, put, run_scenario

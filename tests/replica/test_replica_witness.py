@@ -13,7 +13,7 @@ import msgpack
 import pytest
 
 from dqlite_py.errors import BadLeaderTransferee, DqliteError, NotLeader, StartRefused
-from dqlite_py.journal import DataDir
+from dqlite_py.replica.journal import DataDir
 from dqlite_py.replica.startup import joining_manifest
 from dqlite_py.replica.witness import WitnessCallRouter, WitnessLogLimits, open_witness_log
 from tests.kit.simulation.cluster import CLUSTER_ID, SimCluster, SimReplica

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import OutcomeUnknown, RequestTimeout
-from dqlite_py.loop.deadlines import RequestDeadline, time_left_s
+from dqlite_py.lib.loop.deadlines import RequestDeadline, time_left_s
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario, slow_down
 from tests.kit.simulation.sql_cluster import SimTransaction, execute, query
 from tests.replica.backlog_scenes import LIMITS, versions
-from tests.sql.stream_scenes import play_sql
+from tests.sql.service.stream_scenes import play_sql
 
 
 async def within(left_s: float, work: Awaitable[Any]) -> Any:

@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from dqlite_py.errors import CopyRefused, DiskFailed, ReadInterrupted
+from dqlite_py.lib.system.disk import OsDisk
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.replica.storage.spool import ResultSpool
-from dqlite_py.system.disk import OsDisk
 from tests.kit.simulation.disk import SimulatedDisk
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.disk_activity import COPY_STALL_S
 from dqlite_py.errors import CopyAborted
+from dqlite_py.lib.disk_activity import COPY_STALL_S
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
 from tests.kit.simulation.scenarios import leader_of, others_than
 from tests.simulation import availability

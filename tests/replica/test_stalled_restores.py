@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import NoLeader
-from dqlite_py.sql.restore import UPLOAD_IDLE_TIMEOUT_S
+from dqlite_py.sql.service.restore import UPLOAD_IDLE_TIMEOUT_S
 from tests.kit.simulation.cluster import SimReplica
 from tests.kit.simulation.scenarios import assert_identical, leader_of, others_than, slow_down
 from tests.kit.simulation.sql_cluster import SqlCluster, query
-from tests.sql.restore.files import create_database_file
-from tests.sql.restore.scenes import play_restore, requests_for, restore_successfully, temporary_files
+from tests.sql.service.restore.files import create_database_file
+from tests.sql.service.restore.scenes import play_restore, requests_for, restore_successfully, temporary_files
 
 SCRIPT = "CREATE TABLE t(a); INSERT INTO t VALUES ('restored')"
 

@@ -14,10 +14,10 @@ import pytest
 
 import dqlite_py
 from dqlite_py.errors import StatementFailed
-from dqlite_py.sql import machine
-from dqlite_py.sqlite.supervised_query import no_deadline, run_supervised
-from dqlite_py.sqlite.supervisor import OUT_OF_MEMORY_ERRORS, STATEMENT_SUPERVISOR, StopReason
-from dqlite_py.user_sql import change_log, reindex
+from dqlite_py.replica.sqlite.supervised_query import no_deadline, run_supervised
+from dqlite_py.replica.sqlite.supervisor import OUT_OF_MEMORY_ERRORS, STATEMENT_SUPERVISOR, StopReason
+from dqlite_py.sql.engine import change_log, reindex
+from dqlite_py.sql.service import machine
 from tests.kit.simulation.scenarios import leader_of, others_than, run_scenario
 from tests.kit.simulation.sql_cluster import NAME, SqlCluster, execute, query
 from tests.replica.repair_scenes import forget_checksums
@@ -44,7 +44,7 @@ def method_calls(nodes: list[tuple[str, ast.AST]], methods: set[str]) -> set[tup
 
 
 def test_the_replica_runs_its_own_queries_only_through_the_supervised_function() -> None:
-    nodes = list(nodes_of("replica"))
+    nodes = [(path, node) for path, node in nodes_of("replica") if not path.startswith("replica/sqlite/")]
     assert method_calls(nodes, SQL_METHODS) == {
         ("replica/copy/scrubber.py", "session.execute('PRAGMA quick_check(1)')")
     }
@@ -66,47 +66,50 @@ def test_no_further_module_checks_the_rows_of_a_database() -> None:
         for path in PRODUCT.rglob("*.py")
         if re.search(f"[\"']{CHECKS_ROWS.pattern}", path.read_text())
     }
-    assert found - {"sqlite/supervised_query.py"} == {
+    assert found - {"replica/sqlite/supervised_query.py"} == {
         "replica/copy/scrubber.py",
-        "sqlite/integrity.py",
-        "transfer/kine_sqlite.py",  # not a user's database
-        "user_sql/reindex.py",  # ``SqlMachine`` passes it to ``run_supervised``
-        "user_sql/restore.py",  # its connections are supervised for as long as they are open
+        "replica/sqlite/integrity.py",
+        "admin/transfer/kine_sqlite.py",  # not a user's database
+        "sql/engine/reindex.py",  # ``SqlMachine`` passes it to ``run_supervised``
+        "sql/engine/restore.py",  # its connections are supervised for as long as they are open
     }
 
 
 # Each module of the server that runs SQL, and why no user's expression runs there without supervision.
 SUPERVISING = {
-    "backup/database_file.py",
-    "sqlite/supervised_query.py",
-    "user_sql/direct_query.py",
-    "user_sql/restore.py",
-    "user_sql/statements.py",
+    "backup/formats/database_file.py",
+    "replica/sqlite/supervised_query.py",
+    "sql/engine/direct_query.py",
+    "sql/engine/restore.py",
+    "sql/engine/statements.py",
 }
 CALLED_UNDER_SUPERVISION = {
     "replica/copy/scrubber.py",
-    "sqlite/integrity.py",
-    "user_sql/btrees.py",
-    "user_sql/client_functions.py",
-    "user_sql/reindex.py",
+    "replica/sqlite/integrity.py",
+    "sql/engine/btrees.py",
+    "sql/engine/client_functions.py",
+    "sql/engine/reindex.py",
 }
 # These compile a user's statement again after it has compiled under supervision.
-RECOMPILING = {"user_sql/columns.py", "user_sql/programs.py"}
+RECOMPILING = {"sql/engine/columns.py", "sql/engine/programs.py"}
 ONLY_SCHEMA_SETTINGS_AND_STORED_COLUMNS = {
-    *(f"sql/{name}.py" for name in ("idempotency", "idempotency_table", "intent", "keyspace", "restore")),
-    "sql/temporary_tables.py",
-    *(f"sqlite/{name}.py" for name in ("batch", "connections", "database", "extensions", "readers", "supervisor")),
-    "sqlite/sanitized_image.py",
-    "sqlite/writers.py",
-    *(f"user_sql/{name}.py" for name in ("app_functions", "change_log", "connection_limits", "connection_state")),
-    *(f"user_sql/{name}.py" for name in ("dry_run", "extension_guard", "main_tables", "optimize", "reserved_names")),
-    *(f"user_sql/{name}.py" for name in ("schema_identity", "schema_trust", "virtual_tables")),
+    *(f"sql/service/{name}.py" for name in ("idempotency", "idempotency_table", "intent", "keyspace", "restore")),
+    "sql/service/temporary_tables.py",
+    *(
+        f"replica/sqlite/{name}.py"
+        for name in ("batch", "connections", "database", "extensions", "readers", "supervisor")
+    ),
+    "replica/sqlite/sanitized_image.py",
+    "replica/sqlite/writers.py",
+    *(f"sql/engine/{name}.py" for name in ("app_functions", "change_log", "connection_limits", "connection_state")),
+    *(f"sql/engine/{name}.py" for name in ("dry_run", "extension_guard", "main_tables", "optimize", "reserved_names")),
+    *(f"sql/engine/{name}.py" for name in ("schema_identity", "schema_trust", "virtual_tables")),
 }
 
 
 def test_no_further_module_runs_sql_on_the_database_of_a_user() -> None:
     """A new module must run its SQL inside ``supervise``, or touch no view, index or generated column."""
-    nodes = [node for package in ("replica", "sql", "sqlite", "user_sql") for node in nodes_of(package)]
+    nodes = [node for package in ("replica", "sql/service", "sql/engine") for node in nodes_of(package)]
     found = {
         path
         for path, node in nodes
@@ -115,18 +118,18 @@ def test_no_further_module_runs_sql_on_the_database_of_a_user() -> None:
         and not NO_CONNECTION.search(ast.unparse(node.value))
     }
     known = SUPERVISING | CALLED_UNDER_SUPERVISION | RECOMPILING | ONLY_SCHEMA_SETTINGS_AND_STORED_COLUMNS
-    assert found ^ known == {"backup/database_file.py", "sqlite/supervised_query.py"}
+    assert found ^ known == {"backup/formats/database_file.py", "replica/sqlite/supervised_query.py"}
 
 
 def test_one_function_supervises_and_its_block_ends_the_supervision() -> None:
-    nodes = [node for package in ("backup", "replica", "sql", "sqlite", "user_sql") for node in nodes_of(package)]
+    nodes = [node for package in ("backup", "replica", "sql/service", "sql/engine") for node in nodes_of(package)]
     calls = {node: (path, ast.unparse(node.func)) for path, node in nodes if isinstance(node, ast.Call)}
     blocks = {node.context_expr for _, node in nodes if isinstance(node, ast.withitem)}
     supervising = {node: path for node, (path, name) in calls.items() if name == "STATEMENT_SUPERVISOR.supervise"}
     assert set(supervising.values()) == SUPERVISING
     # An ``InlineBatch`` is itself the block: its ``close`` ends the supervision.
-    assert [path for node, path in supervising.items() if node not in blocks] == ["user_sql/direct_query.py"]
-    assert [path for path, name in calls.values() if name == "SupervisedStatement"] == ["sqlite/supervisor.py"]
+    assert [path for node, path in supervising.items() if node not in blocks] == ["sql/engine/direct_query.py"]
+    assert [path for path, name in calls.values() if name == "SupervisedStatement"] == ["replica/sqlite/supervisor.py"]
 
 
 @pytest.fixture

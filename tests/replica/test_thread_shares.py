@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from dqlite_py.lib.system import threads
 from dqlite_py.replica.replica import Replica
-from dqlite_py.system import threads
 from tests.kit.single_member import TIMEOUT_S, SingleMember
 
 pytestmark = pytest.mark.process

@@ -15,103 +15,104 @@ from tests.run.levels import TOOL_TESTS
 ALWAYS: Final = ("tests/test_imports.py", "tests/server/test_start_and_stop.py")
 """The smoke tests of every check: each module imports, and a server starts."""
 
-INSTALLATION: Final = "install operators sites cli/test_*service*.py cli/test_help.py cli/test_manual.py"
+INSTALLATION: Final = (
+    "admin/installer scenarios/operators scenarios/sites cli/test_*service*.py cli/test_help.py cli/test_manual.py"
+)
+ALERTS: Final = "lib/metrics/test_alerts.py lib/metrics/test_fleet.py"
+SQLITE: Final = "replica/sqlite sql/engine vfs"
 
 TESTS_BY_PACKAGE: Final[Mapping[str, str]] = {
     "__init__.py": "test_public_package.py",
     "__main__.py": "cli",
-    "api": "api auth simulation/test_stale_members.py simulation/test_revocation.py",
-    "api/hrana": "api/hrana libsql_clients session/interleaving",
-    "auth": "auth simulation/test_revocation.py",
-    "backup": "backup sites upgrade/test_upgrade_files.py",
-    "cli": "cli config backup",
-    "cli/demo": "cli/test_demo*.py",
-    "cli/installer": INSTALLATION,
-    "cli/installer/proxy.py": f"{INSTALLATION} proxy",
-    "cli/installer/k3s_findings.py": f"{INSTALLATION} cli/test_status_findings.py",
-    "cli/key_restore": "cli/key_restore accidents",
-    "cli/provision.py": f"{INSTALLATION} cluster/test_enrollment.py cluster/test_ca_rotation.py",
-    "cli/recovery": f"{INSTALLATION} cli/test_recovery_*.py cli/test_stopped_services.py",
-    "cli/service*.py": INSTALLATION,
-    "cli/status.py": "cli status",
-    "cli/transfer.py": "cli transfer",
-    "cli/unit_syntax.py": INSTALLATION,
-    "cli/webhook.py": "cli webhooks",
-    "client": "client libraries sql/changes/test_feed_under_faults.py",
-    "cluster": "cluster operators",
-    "concurrency": "concurrency",
-    "config": "config server/test_flags_on_servers.py",
-    "key_range.py": "concurrency kv",
-    "crc32.py": "test_crc32.py journal",
-    "disk_activity.py": "test_disk_activity.py system replica",
-    "django": "django",
-    "embedded": "embedded",
-    "errors.py": "test_errors.py api",
-    "http": "http abuse",
-    "journal": "journal replica/test_replica_full_disk.py simulation/test_failed_syncs.py",
-    "kubernetes": "test_kubernetes_storage.py cli kubernetes",
-    "kubernetes/restore": "cli/key_restore accidents kubernetes",
-    "kv": "kv watch lease auth conformance differential simulation/test_filling.py",
-    "lease": "lease",
-    "loop": "loop sql/test_bulkheads.py",
-    "metrics": "metrics",
-    "pb": "api",
-    "peers": "peers upgrade/test_upgrade.py",
-    "proxy": "proxy",
+    "admin": "cli",
+    "admin/installer": f"{INSTALLATION} cli/test_status_findings.py",
+    "admin/installer/provision.py": f"{INSTALLATION} cluster/test_enrollment.py cluster/test_ca_rotation.py",
+    "admin/recovery": f"{INSTALLATION} cli/test_recovery_*.py",
+    "admin/undo": "scenarios/accidents",
+    "admin/undo/kubernetes": "scenarios/accidents interop/kubernetes",
+    "backup": "scenarios/sites upgrade/test_upgrade_files.py",
+    "backup/past": "admin/undo",
+    "cli": "lib/config backup",
+    "cli/installer": f"{INSTALLATION} server/proxy",
+    "cli/provision.py": INSTALLATION,
+    "cli/service.py": INSTALLATION,
+    "cli/status.py": "server/status",
+    "cli/transfer.py": "admin/transfer",
+    "cli/undo_*.py": "admin/undo",
+    "cli/webhook.py": "sql/webhooks",
+    "client": "interop/libraries sql/service/changes/test_feed_under_faults.py",
+    "cluster": "scenarios/operators",
+    "errors.py": "test_errors.py server/api",
+    "etcd/auth": "simulation/test_revocation.py",
+    "etcd/kubernetes": "cli interop/kubernetes",
+    "etcd/kv": "etcd interop/conformance interop/differential simulation/test_filling.py",
+    "lib/config": "server/test_flags_on_servers.py",
+    "lib/crc32.py": "replica/journal",
+    "lib/disk_activity.py": "replica",
+    "lib/go_flags.py": "cli",
+    "lib/http": "scenarios/abuse",
+    "lib/key_range.py": "etcd/concurrency etcd/kv",
+    "lib/loop": "sql/service/test_bulkheads.py",
+    "lib/seams.py": "replica/journal",
+    "lib/sqltext": "client sql/engine",
+    "lib/system/disk.py": "simulation/test_races.py",
+    "lib/system/handoff.py": "server/proxy",
+    "lib/system/tls": "cluster/test_ca_rotation.py cluster/test_enrollment.py",
+    "pb": "server/api",
     "py.typed": "test_public_package.py",
-    "raft": "raft simulation",
-    "redirection": "redirection",
-    "replica": "replica simulation sql/test_bulkheads.py sql/test_fair_shares.py",
-    "replica/write": (
-        "replica simulation sql/test_sql_locks.py sql/test_sql_pipelining.py sql/test_sql_disk_space.py "
-        "api/hrana/test_hrana_faults.py"
+    "raft": "simulation",
+    "replica": "simulation sql/service/test_bulkheads.py sql/service/test_fair_shares.py",
+    "replica/journal": "replica/test_replica_full_disk.py simulation/test_failed_syncs.py",
+    "replica/peers": "upgrade/test_upgrade.py",
+    "replica/sqlite": (
+        f"{SQLITE} sql/service/test_bulkheads.py sql/service/restore/test_restore_rules.py simulation/test_races.py"
     ),
-    "requirements": "install",
-    "seams.py": "journal system",
-    "server": "server",
-    "server/proxy_*.py": "server proxy",
-    "session": "session client api/hrana",
-    "sql": "sql auth/test_auth_hardening.py simulation/test_revocation.py",
-    "sqlite": "sqlite user_sql vfs sql/test_bulkheads.py sql/restore/test_restore_rules.py simulation/test_races.py",
-    "sqltext": "sqltext client user_sql",
-    "status": "status",
-    "system": "system",
-    "system/disk.py": "system simulation/test_races.py",
-    "system/handoff.py": "system proxy",
-    "system/tls": "system cluster/test_ca_rotation.py cluster/test_enrollment.py",
-    "text_files.py": "test_text_files.py config system",
-    "transfer": "transfer",
-    "user_sql": "user_sql sqlite sql api/hrana/test_hrana_programs.py client/programs/test_programs_on_a_cluster.py",
-    "version.py": "test_public_package.py api/test_product_version.py",
-    "vfs": ("vfs sqlite replica/test_replica_full_disk.py simulation/test_damaged_pages.py sql/test_sql_disk_space.py"),
-    "watch": "watch",
-    "webhooks": "webhooks",
+    "replica/write": (
+        "simulation sql/service/test_sql_locks.py sql/service/test_sql_pipelining.py "
+        "sql/service/test_sql_disk_space.py server/api/hrana/test_hrana_faults.py"
+    ),
+    "requirements": "admin/installer",
+    "server/api": "etcd/auth simulation/test_stale_members.py simulation/test_revocation.py",
+    "server/api/hrana": "interop/libsql_clients sql/session/interleaving",
+    "server/failures.py": "cli",
+    "server/logs.py": "cli",
+    "sql/engine": (
+        f"{SQLITE} sql/service server/api/hrana/test_hrana_programs.py client/programs/test_programs_on_a_cluster.py"
+    ),
+    "sql/service": "etcd/auth/test_auth_hardening.py simulation/test_revocation.py",
+    "sql/session": "client server/api/hrana",
+    "version.py": "test_public_package.py server/api/test_product_version.py",
+    "vfs": (
+        f"{SQLITE} replica/test_replica_full_disk.py simulation/test_damaged_pages.py "
+        "sql/service/test_sql_disk_space.py"
+    ),
 }
-"""For the packages, subpackages and modules of dqlite_py/, the directories and files of tests/ that test them.
+"""The directories and files of tests/ that test a part of dqlite_py/, in addition to the directory that mirrors it.
 
 The longest key that matches a path decides. Keys and file names may contain ``*``.
 """
 
 TESTS_BY_TOP_LEVEL: Final[Mapping[str, str]] = {
-    ".github": "install/test_release_files.py run",
-    "bench": "bench",
-    "deploy": "install",
-    "deploy/ansible": "install/test_*ansible*.py sites",
-    "deploy/grafana-dashboard.json": "metrics/test_alerts.py metrics/test_fleet.py metrics/test_prometheus_stack.py",
-    "deploy/haproxy.cfg": "libsql_clients/test_load_balancing.py",
-    "deploy/prometheus-alerts.yaml": "metrics/test_alerts.py metrics/test_fleet.py install/test_chart_objects.py",
+    ".github": "admin/installer/test_release_files.py run",
+    "bench": "tools/bench",
+    "deploy": "admin/installer",
+    "deploy/ansible": "admin/installer/test_*ansible*.py scenarios/sites",
+    "deploy/grafana-dashboard.json": f"{ALERTS} lib/metrics/test_prometheus_stack.py",
+    "deploy/haproxy.cfg": "interop/libsql_clients/test_load_balancing.py",
+    "deploy/prometheus-alerts.yaml": f"{ALERTS} admin/installer/test_chart_objects.py",
     "docs": "docs",
-    "harness": "harness conformance",
-    "install.sh": "install sites",
-    "jepsen": "jepsen",
+    "harness": "tools/harness interop/conformance",
+    "install.sh": "admin/installer scenarios/sites",
+    "jepsen": "tools/jepsen",
     "mkdocs.yml": "docs",
-    "onefile": "install",
-    "proto": "api",
+    "onefile": "admin/installer",
+    "proto": "server/api",
     "pyproject.toml": "test_public_package.py",
 }
 """The same for the rest of the repository. Markdown files are tested by tests/docs."""
 
 EVERYTHING_DEPENDS_ON: Final = ("tests/kit/", "tests/conftest.py", "tests/__init__.py")
+GROUPS: Final = ("admin", "etcd", "interop", "lib", "scenarios", "sql", "tools")  # their directories are independent
 BASE_BRANCHES: Final = ("main", "origin/main")  # a clone of another branch has no local main
 
 
@@ -128,12 +129,12 @@ class Selection:
 
 
 def select(root: Path, changed: Iterable[str]) -> Selection:
-    """Return the tests for the changed files. Raises CannotSelect if a package is not in the table."""
+    """Return the tests for the changed files. Raises CannotSelect if a package has no tests."""
     packages = {path.relative_to(root).parts[1] for path in (root / "dqlite_py").rglob("*.py")}
-    if unlisted := sorted(packages - TESTS_BY_PACKAGE.keys()):
+    if unlisted := sorted(name for name in packages - TESTS_BY_PACKAGE.keys() if not _mirror(root, [name])):
         raise CannotSelect(
             f"no tests are assigned to dqlite_py/{', dqlite_py/'.join(unlisted)}; "
-            "add an entry to TESTS_BY_PACKAGE in tests/run/changes.py"
+            "create its directory in tests/, or add an entry to TESTS_BY_PACKAGE in tests/run/changes.py"
         )
     core, whole = set(ALWAYS), set()
     for path in changed:
@@ -176,10 +177,17 @@ def prefixes_for(path: str) -> list[str]:
         return ["tests/"]
     top, *below = path.split("/")
     if top == "tests":
-        return [f"tests/{below[0]}/"]
+        return _mirror(ROOT, below[: 1 + (below[0] in GROUPS)])
     table, name = (TESTS_BY_PACKAGE, "/".join(below)) if top == "dqlite_py" else (TESTS_BY_TOP_LEVEL, path)
     keys = [key for key in table if fnmatchcase(name, key) or name.startswith(f"{key}/")]
-    return prefixes_of(table[max(keys, key=len)]) if keys else []
+    own = _mirror(ROOT, below[:2]) if top == "dqlite_py" else []
+    return own + (prefixes_of(table[max(keys, key=len)]) if keys else [])
+
+
+def _mirror(root: Path, parts: list[str]) -> list[str]:
+    """Return the prefix of the deepest directory of tests/ that a path begins with, if there is one."""
+    prefixes = (f"tests/{'/'.join(parts[:depth])}/" for depth in range(len(parts), 0, -1))
+    return [prefix for prefix in prefixes if (root / prefix).is_dir()][:1]
 
 
 def prefixes_of(names: str) -> list[str]:

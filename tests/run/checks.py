@@ -10,19 +10,19 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-K3S_FILES: Final = "tests/install/test_real_k3s*.py"  # `make k3s` runs them
-MACHINE_FILES: Final = "tests/machines/test_*.py"  # `make machines` runs them
-OUTSIDE_FILES: Final = "tests/outside/test_*.py"  # `make outside` runs them
+K3S_FILES: Final = "tests/admin/installer/test_real_k3s*.py"  # `make k3s` runs them
+MACHINE_FILES: Final = "tests/scenarios/machines/test_*.py"  # `make machines` runs them
+OUTSIDE_FILES: Final = "tests/interop/outside/test_*.py"  # `make outside` runs them
 FILES_OF_TARGETS: Final = (K3S_FILES, MACHINE_FILES, OUTSIDE_FILES)
 DIRECTORIES_BY_GROUP: Final = {
-    "tests/replication": "raft journal vfs sqlite replica peers simulation",
-    "tests/recovery": "accidents backup cluster operators transfer upgrade",
-    "tests/sql": "sql user_sql sqltext session client",
-    "tests/clients": "conformance differential django interop libraries libsql_clients migrations redirection",
-    "tests/install": "install sites",
-    "tests/tools": "bench harness jepsen mutants run surface",
+    "tests/replication": "raft vfs replica simulation",
+    "tests/recovery": "admin backup cluster upgrade scenarios/accidents scenarios/operators",
+    "tests/sql": "sql client lib/sqltext",
+    "tests/clients": "interop django client/redirection",
+    "tests/install": "admin/installer scenarios/sites",
+    "tests/tools": "tools mutants run interop/surface",
 }
-"""Each group is one check, and is large enough to keep several processes busy."""
+"""Each group is one check, and is large enough to keep several processes busy. The deeper directory decides."""
 OTHER_GROUP: Final = "tests/other"
 MANUAL_GROUP: Final = "tests/manual"  # it takes the files that read Markdown from the other groups
 MARKDOWN_GROUPS: Final = (MANUAL_GROUP, "tests/install")  # a wheel contains the README
@@ -116,7 +116,8 @@ def _files_by_group(root: Path) -> dict[str, list[str]]:
     group_by_directory = {name: group for group, names in DIRECTORIES_BY_GROUP.items() for name in names.split()}
     readers, groups = markdown_readers(root), dict[str, list[str]]()
     for file in sorted(str(path.relative_to(root)) for path in (root / "tests").rglob("test_*.py")):
-        group = group_by_directory.get(file.split("/")[1], OTHER_GROUP)
+        _, top, below, *_ = *file.split("/"), ""
+        group = group_by_directory.get(f"{top}/{below}") or group_by_directory.get(top, OTHER_GROUP)
         if file in readers and group not in MARKDOWN_GROUPS:
             group = MANUAL_GROUP
         if not any(fnmatchcase(file, pattern) for pattern in FILES_OF_TARGETS):

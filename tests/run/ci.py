@@ -18,16 +18,18 @@ SLOW_FILE_S: Final = 15.0
 ALWAYS: Final = ("tests/test_tidy.py",)  # its subject is every file
 
 FIXED_SET: Final = """
-    abuse api/test_amplifying_requests.py backup/test_auto_restore.py backup/test_disasters.py backup/test_s3.py
-    bench/test_call_budget.py cli/key_restore/test_history_on_servers.py cli/test_commands_on_servers.py
-    client/programs/test_programs_on_a_cluster.py cluster/test_lost_majority.py cluster/test_membership_changes.py
-    concurrency conformance/test_etcdctl_live.py differential django docs embedded
-    http/test_request_admission.py install/test_install.py install/test_service_recovery.py
-    interop/test_third_party.py jepsen/test_jepsen_mutants.py journal/test_damage.py kubernetes
-    kv/test_maintenance_on_servers.py libraries/test_sqlite_utils.py metrics operators proxy/test_proxy.py raft
-    replica/test_random_faults.py run server/test_flags_on_servers.py session/interleaving/test_adapter_programs.py
-    simulation/test_simulation.py sql/test_sql_call_sequences.py sites status system transfer/test_moving_from_k3s.py
-    upgrade/test_upgrade.py upgrade/test_upgrade_files.py watch/test_sessions_over_failover.py
+    admin/installer/test_install.py admin/installer/test_service_recovery.py admin/transfer/test_moving_from_k3s.py
+    admin/undo/test_history_on_servers.py backup/test_auto_restore.py backup/test_disasters.py backup/test_s3.py
+    cli/test_commands_on_servers.py client/programs/test_programs_on_a_cluster.py cluster/test_lost_majority.py
+    cluster/test_membership_changes.py django docs etcd/concurrency etcd/kv/test_maintenance_on_servers.py
+    etcd/watch/test_sessions_over_failover.py interop/clients/test_third_party.py
+    interop/conformance/test_etcdctl_live.py interop/differential interop/kubernetes
+    interop/libraries/test_sqlite_utils.py lib/http/test_request_admission.py lib/metrics lib/system raft
+    replica/journal/test_damage.py replica/test_random_faults.py run scenarios/abuse scenarios/operators scenarios/sites
+    server/api/test_amplifying_requests.py server/embedded server/proxy/test_proxy.py server/status
+    server/test_flags_on_servers.py simulation/test_simulation.py sql/service/test_sql_call_sequences.py
+    sql/session/interleaving/test_adapter_programs.py tools/bench/test_call_budget.py
+    tools/jepsen/test_jepsen_mutants.py upgrade/test_upgrade.py upgrade/test_upgrade_files.py
 """
 """Directories and files of tests/ that stand for each subject which has slow files."""
 

@@ -18,8 +18,16 @@ from typing import Final
 import pytest
 
 QUICK_LEVELS: Final = ("core", "ci", "extended")
-TOOL_TESTS: Final = ("tests/jepsen/", "tests/bench/", "tests/mutants/", "tests/run/", "tests/surface/")
-LIBRARY_TESTS: Final = "tests/libraries/"  # never core tests, because `make test` does not install the libraries
+TOOL_TESTS: Final = (
+    "tests/tools/jepsen/",
+    "tests/tools/bench/",
+    "tests/mutants/",
+    "tests/run/",
+    "tests/interop/surface/",
+)
+LIBRARY_TESTS: Final = (
+    "tests/interop/libraries/"  # never core tests, because `make test` does not install the libraries
+)
 QUICK_TIMEOUT_S: Final = 900  # a test that hangs fails by name, and the others still run
 LEVEL: Final = pytest.StashKey[str]()
 

@@ -14,45 +14,45 @@ from tests.run.levels import LEVEL, seed_key
 
 NIGHTLY_ONLY: Final = (
     # Tests of the test tools.
-    "tests/accidents/test_accidents.py::test_the_rules_find_",
-    "tests/bench/",
-    "tests/jepsen/",
-    "tests/kubernetes/soak/",
-    "tests/session/interleaving/test_interleaved_programs.py::test_the_comparison_finds_",
+    "tests/scenarios/accidents/test_accidents.py::test_the_rules_find_",
+    "tests/tools/bench/",
+    "tests/tools/jepsen/",
+    "tests/interop/kubernetes/soak/",
+    "tests/sql/session/interleaving/test_interleaved_programs.py::test_the_comparison_finds_",
     "tests/simulation/test_traces.py",
-    "tests/sql/unusual/test_unusual_programs.py::test_the_generator_finds_",
+    "tests/sql/service/unusual/test_unusual_programs.py::test_the_generator_finds_",
     # Exhaustive sweeps, of which the quick tests run a sample.
     "tests/client/cancellation/test_random_cancellations.py::test_an_interruption_at_each_wait_",
     "tests/replica/test_replica_power_cuts.py",
     # It installs three versions of Kubernetes.
-    "tests/accidents/test_accidents.py::test_an_upgraded_",
+    "tests/scenarios/accidents/test_accidents.py::test_an_upgraded_",
     # Other projects' suites, each of which also runs on etcd.
-    "tests/outside/",
+    "tests/interop/outside/",
     # Large amounts of data or load.
-    "tests/interop/test_go_client_load.py",
-    "tests/interop/test_many_leases.py",
-    "tests/kv/test_kv_large_deletions_on_servers.py",
-    "tests/proxy/test_busy_members.py",
-    "tests/sql/test_large_database.py",
+    "tests/interop/clients/test_go_client_load.py",
+    "tests/interop/clients/test_many_leases.py",
+    "tests/etcd/kv/test_kv_large_deletions_on_servers.py",
+    "tests/server/proxy/test_busy_members.py",
+    "tests/sql/service/test_large_database.py",
     # Each of these waits five minutes or more for a link of 1 Mbit/s.
     "tests/backup/test_weak_links.py",
     # Most of these boot several machines.
-    "tests/install/",
-    "tests/machines/",
+    "tests/admin/installer/",
+    "tests/scenarios/machines/",
     "tests/replica/test_disks_of_real_leaders.py::test_a_bulk_load_",
-    "tests/sites/test_sites.py",
+    "tests/scenarios/sites/test_sites.py",
 )
 """Prefixes of the ids of the long tests that the release check leaves to ``make nightly``."""
 
 REQUIRED_FOR_RELEASE: Final = (
     "tests/backup/test_weak_links.py::test_commands_save_and_verify_a_snapshot[1]",
-    "tests/install/test_builds.py::test_every_feature_works",
-    "tests/install/test_containerfile.py::test_three_unprivileged_containers_",
-    "tests/install/test_package.py",
-    "tests/install/test_real_k3s.py::test_the_package_of_the_previous_release_",
-    "tests/install/test_real_k3s.py::test_k3s_keeps_its_objects_and_pods_",
-    "tests/install/test_real_k3s_readme.py",
-    "tests/install/test_system_packages.py::test_upgrade_and_removal_keep_the_data_and_settings[deb]",
+    "tests/admin/installer/test_builds.py::test_every_feature_works",
+    "tests/admin/installer/test_containerfile.py::test_three_unprivileged_containers_",
+    "tests/admin/installer/test_package.py",
+    "tests/admin/installer/test_real_k3s.py::test_the_package_of_the_previous_release_",
+    "tests/admin/installer/test_real_k3s.py::test_k3s_keeps_its_objects_and_pods_",
+    "tests/admin/installer/test_real_k3s_readme.py",
+    "tests/admin/installer/test_system_packages.py::test_upgrade_and_removal_keep_the_data_and_settings[deb]",
     "tests/upgrade/",
 )
 """Prefixes that take precedence over ``NIGHTLY_ONLY``."""

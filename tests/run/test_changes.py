@@ -61,15 +61,15 @@ def test_every_module_selects_tests_in_the_directory_of_its_package():
 @pytest.mark.parametrize(
     ("pattern", "test"),
     [
-        ("dqlite_py/cli/installer/**/*.py", "tests/install/test_plans.py"),
-        ("dqlite_py/cli/installer/**/*.py", "tests/operators/test_operator_sequences.py"),
-        ("dqlite_py/cli/recovery/**/*.py", "tests/install/test_service_recovery.py"),
-        ("dqlite_py/cli/recovery/**/*.py", "tests/cli/test_recovery_orders.py"),
-        ("dqlite_py/cli/service*.py", "tests/install/test_service_settings.py"),
-        ("deploy/ansible/**/*.yml", "tests/install/test_ansible_collection.py"),
-        ("deploy/chart/**/*.yaml", "tests/install/test_chart_objects.py"),
-        ("deploy/prometheus-alerts.yaml", "tests/metrics/test_alerts.py"),
-        ("install.sh", "tests/install/test_install.py"),
+        ("dqlite_py/admin/installer/**/*.py", "tests/admin/installer/test_plans.py"),
+        ("dqlite_py/admin/installer/**/*.py", "tests/scenarios/operators/test_operator_sequences.py"),
+        ("dqlite_py/admin/recovery/**/*.py", "tests/admin/installer/test_service_recovery.py"),
+        ("dqlite_py/admin/recovery/**/*.py", "tests/cli/test_recovery_orders.py"),
+        ("dqlite_py/cli/service*.py", "tests/admin/installer/test_service_settings.py"),
+        ("deploy/ansible/**/*.yml", "tests/admin/installer/test_ansible_collection.py"),
+        ("deploy/chart/**/*.yaml", "tests/admin/installer/test_chart_objects.py"),
+        ("deploy/prometheus-alerts.yaml", "tests/lib/metrics/test_alerts.py"),
+        ("install.sh", "tests/admin/installer/test_install.py"),
     ],
 )
 def test_files_whose_tests_are_in_another_directory_select_them(pattern, test):
@@ -93,16 +93,16 @@ def test_the_fixed_set_has_extended_tests_of_every_directory():
     costs, files = durations.load(), files_below([ROOT / "tests"])
     prefixes = (*ci.select(ROOT, [], has_base=False), *ci.quick_files(files, costs))
     extended = [file for file in files if "extended" in costs.get(file, ("extended",))]
-    covered = {file.split("/")[1] for file in extended if file.startswith(prefixes)}
-    assert {file.split("/")[1] for file in extended} - covered == set()
+    covered = {Path(file).parent.parts[:3] for file in extended if file.startswith(prefixes)}
+    assert {Path(file).parent.parts[:3] for file in extended} - covered == set()
 
 
 @pytest.mark.parametrize(
     ("changed", "has_base", "slow_files"),
     [
         (["dqlite_py/raft/log.py"], True, {"raft"}),
-        (["dqlite_py/cli/installer/plans.py"], True, {"install"}),
-        (["tests/install/test_sandbox.py"], True, {"install"}),
+        (["dqlite_py/admin/installer/plans.py"], True, {"install"}),
+        (["tests/admin/installer/test_sandbox.py"], True, {"install"}),
         (["LICENSE"], True, set()),
         (["Makefile"], True, {"raft", "upgrade"}),
         ([], False, {"raft", "upgrade"}),
@@ -112,10 +112,10 @@ def test_the_fixed_set_has_extended_tests_of_every_directory():
 def test_ci_runs_a_slow_file_whole_only_for_its_subject_or_in_the_fixed_set(monkeypatch, changed, has_base, slow_files):
     slow = {
         "raft": "tests/raft/test_raft_simulation.py",
-        "install": "tests/install/test_sandbox.py",
+        "install": "tests/admin/installer/test_sandbox.py",
         "upgrade": "tests/upgrade/test_upgrade_files.py",
     }
-    quick, unrecorded, started = "tests/kv/test_kv_range.py", "tests/kv/test_kv_txn.py", []
+    quick, unrecorded, started = "tests/etcd/kv/test_kv_range.py", "tests/etcd/kv/test_kv_txn.py", []
     costs = {file: {"extended": durations.Cost(1, ci.SLOW_FILE_S)} for file in slow.values()}
     costs[quick] = {"core": durations.Cost(1, 100.0), "extended": durations.Cost(1, ci.SLOW_FILE_S - 1)}
 
@@ -137,17 +137,17 @@ def test_ci_runs_a_slow_file_whole_only_for_its_subject_or_in_the_fixed_set(monk
 @pytest.mark.parametrize(
     ("changed", "core", "whole"),
     [
-        ("dqlite_py/cli/snapshot.py", ["tests/backup/", "tests/cli/", "tests/config/"], []),
-        ("dqlite_py/http/h2/connection.py", ["tests/abuse/", "tests/http/"], []),
-        ("dqlite_py/cli/key_restore/undo.py", ["tests/accidents/", "tests/cli/key_restore/"], []),
-        ("dqlite_py/crc32.py", ["tests/journal/", "tests/test_crc32.py"], []),
+        ("dqlite_py/cli/snapshot.py", ["tests/backup/", "tests/cli/", "tests/lib/config/"], []),
+        ("dqlite_py/lib/http/h2/connection.py", ["tests/lib/http/", "tests/scenarios/abuse/"], []),
+        ("dqlite_py/admin/undo/undo.py", ["tests/admin/undo/", "tests/scenarios/accidents/"], []),
+        ("dqlite_py/lib/crc32.py", ["tests/lib/", "tests/replica/journal/"], []),
         ("dqlite_py/raft/DESIGN.md", ["tests/docs/"], []),
-        ("tests/kv/test_kv_txn.py", [], ["tests/kv/test_kv_txn.py"]),
-        ("tests/kv/test_deleted.py", ["tests/kv/"], []),
-        ("tests/differential/cases/case.json", [], ["tests/differential/"]),
-        ("tests/api/hrana/conftest.py", ["tests/api/"], []),
+        ("tests/etcd/kv/test_kv_txn.py", [], ["tests/etcd/kv/test_kv_txn.py"]),
+        ("tests/etcd/kv/test_deleted.py", ["tests/etcd/kv/"], []),
+        ("tests/interop/differential/cases/case.json", [], ["tests/interop/differential/"]),
+        ("tests/server/api/hrana/conftest.py", ["tests/server/"], []),
         ("tests/kit/simulation/disk.py", ["tests/"], []),
-        ("jepsen/run.py", ["tests/jepsen/"], ["tests/jepsen/"]),
+        ("jepsen/run.py", ["tests/tools/jepsen/"], ["tests/tools/jepsen/"]),
         ("LICENSE", [], []),
     ],
 )
@@ -156,9 +156,9 @@ def test_a_change_selects_the_tests_of_its_package(changed, core, whole):
 
 
 def test_changed_files_for_which_no_test_ran_are_named():
-    covered = ["dqlite_py/lease/lessor.py", "tests/lease/test_lessor.py", "tests/kv/test_deleted.py"]
-    uncovered = ["Makefile", "dqlite_py/crc32.py", "tests/lease/test_renewals.py"]
-    assert changes.untested(ROOT, [*covered, *uncovered], {"tests/lease/test_lessor.py"}) == uncovered
+    covered = ["dqlite_py/etcd/lease/lessor.py", "tests/etcd/lease/test_lessor.py", "tests/etcd/kv/test_deleted.py"]
+    uncovered = ["Makefile", "dqlite_py/lib/crc32.py", "tests/etcd/lease/test_renewals.py"]
+    assert changes.untested(ROOT, [*covered, *uncovered], {"tests/etcd/lease/test_lessor.py"}) == uncovered
 
 
 @pytest.mark.parametrize("module", ["unlisted/__init__.py", "unlisted.py"])

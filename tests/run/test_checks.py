@@ -70,7 +70,9 @@ def test_every_long_test_belongs_to_the_release_check_or_to_the_night(long_tests
 def test_both_commands_collect_each_test_file_once(release, nightly):
     files = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py"))
     assert files_of(nightly) == files
-    assert files_of(release) == [file for file in files if not file.startswith(("tests/machines/", "tests/outside/"))]
+    assert files_of(release) == [
+        file for file in files if not file.startswith(("tests/scenarios/machines/", "tests/interop/outside/"))
+    ]
 
 
 def test_a_renamed_test_cannot_leave_the_release_check_unnoticed(long_tests):

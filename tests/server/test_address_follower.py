@@ -17,15 +17,15 @@ from cryptography import x509
 
 from dqlite_py.cluster import signing
 from dqlite_py.cluster.certificates import CertificateDirectory
-from dqlite_py.config import load
-from dqlite_py.config.data_directory import ADDRESS_FILE, followed_address
-from dqlite_py.journal.datadir import DataDir
+from dqlite_py.lib.config import load
+from dqlite_py.lib.config.data_directory import ADDRESS_FILE, followed_address
+from dqlite_py.lib.system.disk import OsDisk
+from dqlite_py.lib.system.interfaces import Address, Interface, Network, Route
+from dqlite_py.lib.system.network import TcpNetwork
+from dqlite_py.replica.journal.datadir import DataDir
 from dqlite_py.server import address_follower
 from dqlite_py.server.address_follower import AddressFollower
 from dqlite_py.server.tls import load_server_tls
-from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.interfaces import Address, Interface, Network, Route
-from dqlite_py.system.network import TcpNetwork
 from harness.certificates import write_certificates
 
 TOKEN = "0123456789abcdef" * 2

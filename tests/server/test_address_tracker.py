@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from dqlite_py.config import load
 from dqlite_py.errors import StartRefused
+from dqlite_py.lib.config import load
+from dqlite_py.lib.system.interfaces import Address, Interface, Network, Route
 from dqlite_py.server.address_tracker import FLOATING_GRACE_S, AddressTracker
-from dqlite_py.system.interfaces import Address, Interface, Network, Route
 
 INSTALLED = "10.0.0.1"
 FLAGS = {"listen-peer-urls": "http://0.0.0.0:2380", "initial-advertise-peer-urls": f"http://{INSTALLED}:2380"}

@@ -14,10 +14,10 @@ from random import Random
 
 import pytest
 
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.lib.system.disk import OsDisk
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.system.disk import OsDisk
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from harness.processes import Cluster, ServerProcess, eventually
 from harness.products import Dqlite, Options
 from tests.backup.ephemeral_servers import options, stop_and_lose_data

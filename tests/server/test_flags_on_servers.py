@@ -17,7 +17,7 @@ import grpc
 import pytest
 
 import dqlite_py
-from dqlite_py.config import flag_names
+from dqlite_py.lib.config import flag_names
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import EtcdClient, RpcFailed
 from harness.pki import Authority

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.config import load
 from dqlite_py.errors import InvalidSetting
+from dqlite_py.lib.config import load
 from dqlite_py.pb import rpc_pb2 as rpc
 from harness.etcd_client import Login, RpcFailed
 from harness.processes import Cluster, ServerProcess, eventually

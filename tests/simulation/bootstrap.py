@@ -42,12 +42,12 @@ from dqlite_py.cluster.first_start import (
 from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, store_initial_state
 from dqlite_py.cluster.promotion import LearnerPromoter
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import load
 from dqlite_py.errors import DqliteError, StartRefused
-from dqlite_py.journal.datadir import DISK_ID_FILE, IDENTITY_FILE, MISSING_MEMBER_FILE, DataDir
+from dqlite_py.lib.config import load
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.journal.datadir import DISK_ID_FILE, IDENTITY_FILE, MISSING_MEMBER_FILE, DataDir
 from tests.kit.simulation.cluster import SMALL_LIMITS, SMALL_STORAGE, SimReplica
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 from tests.kit.simulation.loop import run_virtual

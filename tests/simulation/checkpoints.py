@@ -26,8 +26,8 @@ from typing import Any
 
 from dqlite_py.errors import DiskFailed, ReadersBusy
 from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.replica.sqlite.checkpoint import CheckpointResult
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.sqlite.checkpoint import CheckpointResult
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.disk import PowerCut
 from tests.kit.simulation.loop import run_virtual

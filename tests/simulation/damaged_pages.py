@@ -22,8 +22,8 @@ from unittest.mock import patch
 import apsw
 
 from dqlite_py.errors import CorruptFile, DqliteError, StatementFailed
-from dqlite_py.kv.maintenance import KeyspaceMaintenance
-from dqlite_py.kv.range_encoding import EncodedRangeResponse
+from dqlite_py.etcd.kv.maintenance import KeyspaceMaintenance
+from dqlite_py.etcd.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import DatabaseCopy
@@ -282,8 +282,8 @@ def run(seed: int, folder: Path) -> Counter[str]:
     small: dict[str, Any] = {"MAX_BUFFER_BYTES": 8 << 10, "MAX_CHUNK_BYTES": 8 << 10}
     with (
         # Query results are spooled to a file.
-        patch.multiple("dqlite_py.sql.result_stream", **small),
-        patch("dqlite_py.kv.ranges.RANGE_CHUNK_BYTES", 8 << 10),  # lists are read in many chunks
+        patch.multiple("dqlite_py.sql.service.result_stream", **small),
+        patch("dqlite_py.etcd.kv.ranges.RANGE_CHUNK_BYTES", 8 << 10),  # lists are read in many chunks
     ):
         run_scenario(folder, scene, seed=seed, limits=limits, kind=SqlCluster)
     return did

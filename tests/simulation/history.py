@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from dqlite_py.kv import store as schema
+from dqlite_py.etcd.kv import store as schema
 from dqlite_py.pb import kv_pb2
 from dqlite_py.replica.contract import SqlConnection
 from tests.simulation.consensus import require

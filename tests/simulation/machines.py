@@ -8,9 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.journal.log_writer import LogStorageLimits
 from dqlite_py.replica.witness import WitnessLogLimits
 from tests.kit.simulation.cluster import SMALL_STORAGE
 from tests.kit.simulation.loop import SimClock, SimWorkers

@@ -21,14 +21,14 @@ from dqlite_py.errors import (
     StartRefused,
     TooManyRequests,
 )
-from dqlite_py.kv.compactor import Compactor
-from dqlite_py.kv.shrinker import AutoShrinker, ShrinkLimits
-from dqlite_py.kv.store import FIRST_REVISION
-from dqlite_py.lease.service import LeaseService, LeaseStore
+from dqlite_py.etcd.kv.compactor import Compactor
+from dqlite_py.etcd.kv.shrinker import AutoShrinker, ShrinkLimits
+from dqlite_py.etcd.kv.store import FIRST_REVISION
+from dqlite_py.etcd.lease.service import LeaseService, LeaseStore
+from dqlite_py.etcd.watch.history import HistoryReader as StoredHistory
+from dqlite_py.etcd.watch.hub import WatchHub, WatchLimits
 from dqlite_py.raft import Message, Role
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.watch.history import HistoryReader as StoredHistory
-from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk
 from tests.kit.simulation.loop import SimClock, quick_jobs
 from tests.kit.simulation.sql_cluster import SqlReplica

@@ -51,9 +51,9 @@ _VERSION_COUNT = "SELECT count(DISTINCT version) FROM t"
 _EXPECTED_ERRORS = ("no such table", "interrupted", "database is locked")
 # These make events frequent that need large data or minutes otherwise.
 _SMALL_CONSTANTS = {
-    "dqlite_py.sql.result_stream.MAX_BUFFER_BYTES": 8 << 10,
-    "dqlite_py.sql.result_stream.MAX_CHUNK_BYTES": 8 << 10,
-    "dqlite_py.sql.result_stream.BACKPRESSURE_AFTER_BYTES": 24 << 10,
+    "dqlite_py.sql.service.result_stream.MAX_BUFFER_BYTES": 8 << 10,
+    "dqlite_py.sql.service.result_stream.MAX_CHUNK_BYTES": 8 << 10,
+    "dqlite_py.sql.service.result_stream.BACKPRESSURE_AFTER_BYTES": 24 << 10,
     "dqlite_py.replica.copy.scrubber._START_DELAY_S": 0.1,
     "dqlite_py.replica.copy.snapshot_sender._RETRY_STREAM_S": 0.2,
     "dqlite_py.replica.copy.snapshot_sender._STAGE_CHECK_S": 0.1,

@@ -10,13 +10,13 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from dqlite_py.api.routes import CallContext, MethodKind
-from dqlite_py.auth.refusals import InvalidAuthToken, PermissionDenied, WrongPassword
+from dqlite_py.etcd.auth.refusals import InvalidAuthToken, PermissionDenied, WrongPassword
+from dqlite_py.lib.system import audit
+from dqlite_py.lib.system.log_fields import extra_fields
 from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.system import audit
-from dqlite_py.system.log_fields import extra_fields
+from dqlite_py.server.api.routes import CallContext, MethodKind
 from tests.kit.clients.users import READ, READWRITE, WRITE, add_user, grant, grant_role
 from tests.kit.simulation.scenarios import leader_of, outcome_of
 from tests.kit.simulation.sql_cluster import plain, statement

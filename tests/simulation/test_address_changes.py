@@ -14,10 +14,10 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dqlite_py.errors import DiskFailed, DqliteError, NoLeader, PeerUrlExists
+from dqlite_py.lib.seams import replace_file
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.network.discovery import LOOKUP_URLS_FILE, load_lookup_urls
-from dqlite_py.seams import replace_file
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.disk import no_space
 from tests.kit.simulation.loop import run_virtual

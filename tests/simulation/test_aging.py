@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup.restore import RESTORE_INDEX_GAP
+from dqlite_py.backup.restore.new_cluster import RESTORE_INDEX_GAP
 from dqlite_py.raft import NO_LIMIT, EntryKind
 from tests.kit.simulation.aging import MIN_ELECTIONS, AgedCluster
 from tests.kit.simulation.cluster import SimCluster

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.disk_activity import DiskActivity
 from dqlite_py.errors import NoSpace
-from dqlite_py.kv.service import KvService
+from dqlite_py.etcd.kv.service import KvService
+from dqlite_py.lib.disk_activity import DiskActivity
 from tests.simulation.availability import ROLES, Plan, Scenario, run
 from tests.simulation.consensus import Violation
 from tests.simulation.lasting_faults import FAULTS

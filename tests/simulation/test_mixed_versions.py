@@ -14,8 +14,8 @@ import pytest
 
 from dqlite_py.errors import NoLeader, NotLeader, OutcomeUnknown
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from dqlite_py.replica.assembly import ReplicaSettings
+from dqlite_py.replica.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.loop import run_virtual
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.auth.refusals import PermissionDenied
-from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.etcd.auth.refusals import PermissionDenied
+from dqlite_py.lib.http.grpc.service import Code, GrpcError
+from dqlite_py.lib.system import audit
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.system import audit
 from tests.kit.clients.users import READ, grant_role
 from tests.kit.simulation.scenarios import run_scenario, slow_down
 from tests.kit.simulation.served_cluster import ServedCluster

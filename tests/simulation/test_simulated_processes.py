@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from dqlite_py.disk_activity import DiskActivity
+from dqlite_py.lib.disk_activity import DiskActivity
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.packet_network import Link, PacketNetwork
 from tests.kit.simulation.process import ProcessWorkers, SimProcess

@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import Role
-from dqlite_py.sql.client_liveness import ClientLiveness
+from dqlite_py.sql.service.client_liveness import ClientLiveness
 from tests.kit.fakes.single_etcd import SingleEtcd
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.join import join

@@ -19,7 +19,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.auth import refusals
 from dqlite_py.cluster.join_protocol import (
     JOIN_PROTOCOL_VERSION,
     NONCE_BYTES,
@@ -27,16 +26,17 @@ from dqlite_py.cluster.join_protocol import (
     JoinRequest,
     make_join_prover,
 )
-from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.etcd.auth import refusals
+from dqlite_py.lib.http.grpc.service import GrpcError
 from dqlite_py.pb import admin_pb2, join_pb2, lock_pb2, restore_pb2
 from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.pb import webhook_pb2 as webhook
+from dqlite_py.sql.webhooks import delivery
+from dqlite_py.sql.webhooks.refusals import WebhookNotFound
 from dqlite_py.version import CLUSTER_VERSION
-from dqlite_py.webhooks import delivery
-from dqlite_py.webhooks.refusals import WebhookNotFound
 from tests.kit.clients.users import add_user, grant, grant_role
 from tests.kit.simulation.cluster import CLUSTER_ID, SMALL_LIMITS
 from tests.kit.simulation.scenarios import outcome_of, run_scenario

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from dqlite_py.errors import DqliteError
-from dqlite_py.http.grpc.service import as_message_list
+from dqlite_py.lib.http.grpc.service import as_message_list
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.simulation.clients import KEYS
 from tests.simulation.consensus import Violation, require

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.config.sources import flag_names
+from dqlite_py.lib.config.sources import flag_names
 from harness import released
 from harness.machines import Machines
 from harness.processes import run

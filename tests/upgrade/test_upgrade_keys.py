@@ -13,7 +13,7 @@ import sqlalchemy
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql import idempotency_table
+from dqlite_py.sql.service import idempotency_table
 from harness.etcd_client import RpcFailed
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as, runs_as
 from harness.processes import Cluster, ServerProcess

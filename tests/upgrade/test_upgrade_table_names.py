@@ -9,7 +9,7 @@ import pytest
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.user_sql.authorizer import BUILT_IN_TABLE_NAMES
+from dqlite_py.sql.engine.authorizer import BUILT_IN_TABLE_NAMES
 from harness import released
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_as
 from harness.processes import Cluster

@@ -10,7 +10,7 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.sqlite.database import Database
+from dqlite_py.replica.sqlite.database import Database
 from dqlite_py.vfs.frames import inject_frames
 from dqlite_py.vfs.wal import FRAME_HEADER_BYTES
 from dqlite_py.vfs.wal_index import FIRST_REGION_FRAMES, WRITE_LOCK
@@ -117,7 +117,7 @@ def test_a_checkpoint_below_speculation_outlives_its_rollback(tmp_path: Path) ->
 
 SOURCES = [
     path
-    for package in ("vfs", "sqlite", "user_sql")
+    for package in ("vfs", "replica/sqlite", "sql/engine")
     for path in sorted((Path(__file__).parents[2] / "dqlite_py" / package).glob("*.py"))
 ]
 

@@ -12,10 +12,10 @@ import apsw
 import pytest
 
 from dqlite_py.errors import DiskFailed, RequestTooLarge
-from dqlite_py.sqlite import checkpoint
-from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.integrity import database_problems
-from dqlite_py.system.disk import OsDisk, OsFile
+from dqlite_py.lib.system.disk import OsDisk, OsFile
+from dqlite_py.replica.sqlite import checkpoint
+from dqlite_py.replica.sqlite.database import Database
+from dqlite_py.replica.sqlite.integrity import database_problems
 from dqlite_py.vfs import files as vfs_files
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit
 from dqlite_py.vfs.overflow import WalOverflow

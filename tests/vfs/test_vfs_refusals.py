@@ -11,7 +11,7 @@ import apsw
 import pytest
 
 from dqlite_py.errors import DiskFailed, DiskFull, InvariantBroken
-from dqlite_py.sqlite.database import Database, open_unconfigured
+from dqlite_py.replica.sqlite.database import Database, open_unconfigured
 from dqlite_py.vfs import files, frames, wal_index
 from dqlite_py.vfs.checksums import PageChecksums
 from dqlite_py.vfs.files import BASE_VFS, TRUNCATE_STEP_BYTES, BoundedTemporaryFile, VirtualWalVFS, open_real_file

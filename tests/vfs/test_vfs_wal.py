@@ -12,8 +12,8 @@ import apsw
 import pytest
 
 from dqlite_py.errors import InvariantBroken
-from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.integrity import database_problems
+from dqlite_py.replica.sqlite.database import Database
+from dqlite_py.replica.sqlite.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit, capture_commit, inject_frames, roll_back_frames
 from dqlite_py.vfs.wal import FRAME_HEADER_BYTES, WAL_HEADER_BYTES, VirtualWal
 from dqlite_py.vfs.wal_index import FIRST_READ_LOCK, WRITE_LOCK

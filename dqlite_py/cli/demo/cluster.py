@@ -18,9 +18,9 @@ from typing import cast
 
 import click
 
-from dqlite_py.cli.endpoints import ServerTarget
-from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, fetch_members
-from dqlite_py.key_range import prefix_end
+from dqlite_py.admin.remote.endpoints import ServerTarget
+from dqlite_py.admin.remote.rpc import ServerCallFailed, ServerConnection, fetch_members
+from dqlite_py.lib.key_range import prefix_end
 from dqlite_py.pb import kv_pb2, rpc_pb2
 
 # --- the client -----------------------------------------------------------------------------------

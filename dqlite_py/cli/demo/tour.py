@@ -18,6 +18,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
+from dqlite_py.admin.remote.rpc import ServerCallFailed
 from dqlite_py.cli.demo.cluster import (
     LOAD_KEY_PREFIX,
     POLL_INTERVAL_S,
@@ -32,7 +33,6 @@ from dqlite_py.cli.demo.cluster import (
     server_command,
 )
 from dqlite_py.cli.output import table_lines
-from dqlite_py.cli.rpc import ServerCallFailed
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.pb import admin_pb2, rpc_pb2

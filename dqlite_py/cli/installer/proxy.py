@@ -1,4 +1,4 @@
-"""The command that starts ``dqlite_py.proxy``. The units of all releases call it by this name.
+"""The command that starts ``dqlite_py.server.proxy``. The units of all releases call it by this name.
 
 Usage: python -m dqlite_py.cli.installer.proxy PORT LOCAL_URL DATA_DIRECTORY CACHE_FILE
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 
-from dqlite_py.proxy.proxy import main
+from dqlite_py.server.proxy.proxy import main
 
 if __name__ == "__main__":
     main(*sys.argv[1:])

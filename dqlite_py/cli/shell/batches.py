@@ -10,12 +10,12 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from dqlite_py import sqltext
 from dqlite_py.cli.shell.splitter import SingleStatement
 from dqlite_py.cli.shell.text_input import InvalidInput
 from dqlite_py.client import Connection
-from dqlite_py.session.scripts import MAX_BATCH_STATEMENTS, execute_dml
-from dqlite_py.sqltext import DML_VERBS
+from dqlite_py.lib import sqltext
+from dqlite_py.lib.sqltext import DML_VERBS
+from dqlite_py.sql.session.scripts import MAX_BATCH_STATEMENTS, execute_dml
 
 MAX_BATCH_CHARACTERS: Final = 128 << 10
 _RETURNING: Final = re.compile("returning", re.IGNORECASE)

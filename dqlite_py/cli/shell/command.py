@@ -9,8 +9,14 @@ from typing import Any
 
 import click
 
-from dqlite_py.cli.diagnosis import explain_driver_error
-from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, driver_settings, parse_endpoints
+from dqlite_py.admin.remote.diagnosis import explain_driver_error
+from dqlite_py.admin.remote.endpoints import (
+    ClientTlsOptions,
+    ServerTarget,
+    connection_options,
+    driver_settings,
+    parse_endpoints,
+)
 from dqlite_py.cli.shell.batches import WriteBatch, batch_writes, format_error_location
 from dqlite_py.cli.shell.dot_commands import DOT_COMMANDS, run_dot_command
 from dqlite_py.cli.shell.formats import OUTPUT_MODES, SQLITE3_MODES, OutputStyle
@@ -19,8 +25,8 @@ from dqlite_py.cli.shell.state import ScriptAborted, ShellQuit, SqlShell
 from dqlite_py.cli.shell.text_input import read_lines_with_pause_markers
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.client import Error
-from dqlite_py.session.exceptions import is_no_such_database
-from dqlite_py.system.escaping import escape_controls, printable
+from dqlite_py.lib.system.escaping import escape_controls, printable
+from dqlite_py.sql.session.exceptions import is_no_such_database
 
 COMPLETION_NAMES_QUERY = """
     SELECT name FROM pragma_table_list WHERE schema = 'main' AND type <> 'shadow'

@@ -19,7 +19,7 @@ import click
 
 from dqlite_py.cli.shell.csv_numbers import Cell, ColumnNumbers, find_equal_numbers, form_of, to_number
 from dqlite_py.cli.shell.text_input import InvalidInput, read_file_lines
-from dqlite_py.sqltext import quote_identifier
+from dqlite_py.lib.sqltext import quote_identifier
 
 SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 SNIFFED_LINES: Final = 100  # to detect the separator

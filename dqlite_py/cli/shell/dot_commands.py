@@ -23,8 +23,8 @@ from dqlite_py.cli.shell.sql_file import run_sql_file
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, ShellQuit, SqlShell
 from dqlite_py.cli.suggestions import SQLITE3_DOT_ALIASES, closest_match
 from dqlite_py.client import Connection, OperationalError
-from dqlite_py.session import admin
-from dqlite_py.session.transport import run_blocking
+from dqlite_py.sql.session import admin
+from dqlite_py.sql.session.transport import run_blocking
 
 # The tables of etcd's keyspace are virtual, so SQLite lists them only as modules.
 KEYSPACE_TABLES_QUERY = """

@@ -10,18 +10,18 @@ from typing import Any, Final
 
 import click
 
-from dqlite_py.backup import scratch
-from dqlite_py.cli.progress import progress_bar
+from dqlite_py.admin.progress import progress_bar
+from dqlite_py.backup.formats import scratch
 from dqlite_py.cli.shell.csv_import import CsvFile, inspect_csv
 from dqlite_py.cli.shell.file_transaction import FileTransaction, apply_file
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, SqlShell
 from dqlite_py.client import Connection, Error
-from dqlite_py.session import admin, backup
-from dqlite_py.session import dump as dumps
-from dqlite_py.session.transport import run_blocking
-from dqlite_py.sqltext import quote_identifier
-from dqlite_py.system.disk import atomic_write
-from dqlite_py.system.escaping import escape_controls
+from dqlite_py.lib.sqltext import quote_identifier
+from dqlite_py.lib.system.disk import atomic_write
+from dqlite_py.lib.system.escaping import escape_controls
+from dqlite_py.sql.session import admin, backup
+from dqlite_py.sql.session import dump as dumps
+from dqlite_py.sql.session.transport import run_blocking
 from dqlite_py.vfs.file_header import SQLITE_MAGIC
 
 TABLES_QUERY = """

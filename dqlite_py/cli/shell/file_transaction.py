@@ -11,9 +11,9 @@ import click
 
 from dqlite_py.cli.shell.text_input import InvalidInput
 from dqlite_py.client import Connection, DataError, Error, OperationalError
+from dqlite_py.lib.system.escaping import escape_controls
 from dqlite_py.pb.sql_pb2 import Reason
-from dqlite_py.session.exceptions import OutcomeUnknown
-from dqlite_py.system.escaping import escape_controls
+from dqlite_py.sql.session.exceptions import OutcomeUnknown
 
 T = TypeVar("T")
 

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from dqlite_py.cli.output import display_width, format_line
 from dqlite_py.cli.shell.csv_import import escape_formula
-from dqlite_py.system.escaping import printable
+from dqlite_py.lib.system.escaping import printable
 
 ResultRow = tuple[Any, ...]
 

@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from dqlite_py import sqltext
 from dqlite_py.cli.shell.text_input import INPUT_PAUSE, InvalidInput
-from dqlite_py.session.session_state import CONNECTION_PRAGMAS
-from dqlite_py.sqltext import splitting
+from dqlite_py.lib import sqltext
+from dqlite_py.lib.sqltext import splitting
+from dqlite_py.sql.session.session_state import CONNECTION_PRAGMAS
 
 TRANSACTION_VERBS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"}
 

@@ -13,13 +13,13 @@ from typing import Final
 
 import click
 
-from dqlite_py import sqltext
 from dqlite_py.cli.shell.batches import WriteBatch, batch_writes, format_error_location
 from dqlite_py.cli.shell.file_transaction import FileTransaction, apply_file
 from dqlite_py.cli.shell.splitter import SingleStatement, leading_statements, split_input
 from dqlite_py.cli.shell.state import SqlShell
 from dqlite_py.cli.shell.text_input import InvalidInput, read_file_lines
 from dqlite_py.client import Connection, Error, OperationalError
+from dqlite_py.lib import sqltext
 
 DRY_RUN_CHARACTERS: Final = 256 << 10  # of the file's start, before --create creates the database
 

@@ -12,21 +12,21 @@ from typing import Any, Final
 
 import click
 
-from dqlite_py import sqltext
+from dqlite_py.admin.remote.endpoints import ServerTarget
 from dqlite_py.cli.connection_monitor import abort_if_cannot_connect, abort_if_servers_stay_down
-from dqlite_py.cli.endpoints import ServerTarget
 from dqlite_py.cli.shell.batches import WriteBatch
 from dqlite_py.cli.shell.formats import OutputStyle, ResultRow
 from dqlite_py.cli.shell.splitter import SingleStatement, first_transaction
 from dqlite_py.client import Connection, Error, OperationalError
 from dqlite_py.client.network import open_session
+from dqlite_py.lib import sqltext
+from dqlite_py.lib.system.escaping import escape_controls
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import admin
-from dqlite_py.session.exceptions import is_no_such_database
-from dqlite_py.session.failover import FailoverClient
-from dqlite_py.session.settings import Consistency, Settings
-from dqlite_py.session.transport import Transport, run_blocking
-from dqlite_py.system.escaping import escape_controls
+from dqlite_py.sql.session import admin
+from dqlite_py.sql.session.exceptions import is_no_such_database
+from dqlite_py.sql.session.failover import FailoverClient
+from dqlite_py.sql.session.settings import Consistency, Settings
+from dqlite_py.sql.session.transport import Transport, run_blocking
 
 KEYSPACE_DATABASE: Final = "etcd"
 STATEMENT_TIMEOUT_S = 900.0  # per statement, including replication, once a server has responded
@@ -159,7 +159,7 @@ class SqlShell:
         first = first_transaction(text) if self._pending_database else []
         if first:
             # Imported lazily, because it loads SQLite.
-            from dqlite_py.user_sql.dry_run import dry_run_on_empty_database
+            from dqlite_py.sql.engine.dry_run import dry_run_on_empty_database
 
             deadline_s = time.monotonic() + DRY_RUN_TIMEOUT_S
             checked = ((one, ()) for one in first)

@@ -17,8 +17,8 @@ from sqlalchemy.util import await_only
 import dqlite_py.client
 from dqlite_py.client import AsyncConnection, Connection, Cursor
 from dqlite_py.client.sqlalchemy.dialect import DqliteDialect
-from dqlite_py.session.statements import ParameterValues
-from dqlite_py.session.transport import run_blocking
+from dqlite_py.sql.session.statements import ParameterValues
+from dqlite_py.sql.session.transport import run_blocking
 
 
 class BufferedCursor(Cursor):

@@ -10,8 +10,8 @@ from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 import dqlite_py.client
-from dqlite_py.session.exceptions import Error, is_permission_denied
-from dqlite_py.session.settings import ISOLATION_LEVELS, LEGACY_TRANSACTION_CONTROL
+from dqlite_py.sql.session.exceptions import Error, is_permission_denied
+from dqlite_py.sql.session.settings import ISOLATION_LEVELS, LEGACY_TRANSACTION_CONTROL
 
 CONSISTENCY_OPTION = "dqlite_consistency"
 AUTOCOMMIT = "AUTOCOMMIT"

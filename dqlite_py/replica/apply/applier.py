@@ -16,8 +16,6 @@ from datetime import UTC, datetime
 from typing import Final
 
 from dqlite_py.errors import CorruptFile, InvariantBroken
-from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import Entry, EntryKind, Message, RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
@@ -32,6 +30,8 @@ from dqlite_py.replica.core.entries import (
 )
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import SPACE_RETRY_S
+from dqlite_py.replica.journal.base_index import BaseIndex
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.storage.partial_transactions import read_transaction_part

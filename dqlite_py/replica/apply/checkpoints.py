@@ -24,18 +24,18 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from dqlite_py.errors import CopyRefused, CorruptFile, DiskFull, ReadersBusy
-from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.loop.shield import shielded
+from dqlite_py.lib.loop.shield import shielded
+from dqlite_py.lib.seams import Clock
 from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import SPACE_RETRY_S, retry_while_disk_full
 from dqlite_py.replica.core.limits import CONCURRENT_CHECKPOINTS
+from dqlite_py.replica.journal.base_index import BaseIndex
+from dqlite_py.replica.sqlite.database import CheckpointResult
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.leadership import Leadership
-from dqlite_py.seams import Clock
-from dqlite_py.sqlite.database import CheckpointResult
 
 _RETRY_S = 0.05
 _MAX_RETRY_S = 0.25  # the longest backoff while readers keep a checkpoint incomplete

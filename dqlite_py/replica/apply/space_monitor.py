@@ -18,12 +18,12 @@ from typing import Final
 import msgpack
 
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.core.catch_up import REPORT_LIFETIME_S, Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport, format_mib
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.write.space_ledger import SpaceLedger
 
 SPACE_POLL_INTERVAL_S: Final = 1.0

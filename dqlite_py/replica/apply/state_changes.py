@@ -9,11 +9,7 @@ from functools import partial
 from typing import Final
 
 from dqlite_py.errors import CorruptFile, DiskFull, InvariantBroken
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import LogCompactionResult, RaftStorage
-from dqlite_py.loop.shield import shielded
+from dqlite_py.lib.loop.shield import shielded
 from dqlite_py.raft import ConfChange, Entry, RawNode, decode_conf_change
 from dqlite_py.replica.consensus.member_changes import apply_member_change, decode_change_context
 from dqlite_py.replica.core import catalog as catalogs
@@ -21,6 +17,10 @@ from dqlite_py.replica.core.catalog import CatalogVersion
 from dqlite_py.replica.core.entries import CreateDatabaseEntry, DropDatabaseEntry, QuotaEntry
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.datadir import DataDir
+from dqlite_py.replica.journal.manifest import LogManifest
+from dqlite_py.replica.journal.raft_storage import LogCompactionResult, RaftStorage
 from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.network.peer_events import PeerEventHandler
 from dqlite_py.replica.storage.database_set import DatabaseSet, require_base_index_committed

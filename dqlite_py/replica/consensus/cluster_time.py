@@ -10,9 +10,9 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.peers.transport import PeerTransport
 
 CLOCK_TOLERANCE_S: Final = 1.0
 """Clocks agree if they differ by at most this much."""

@@ -16,9 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dqlite_py.errors import DataDiverged, DiskFull, ServerStopped
-from dqlite_py.journal.log_writer import AppendBatch, LogWriteResult
-from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.loop.shield import shielded
+from dqlite_py.lib.loop.shield import shielded
 from dqlite_py.raft import (
     LOCAL_APPEND_THREAD,
     LOCAL_APPLY_THREAD,
@@ -46,10 +44,12 @@ from dqlite_py.replica.consensus.log_dispatcher import LogWriteDispatcher
 from dqlite_py.replica.consensus.member_changes import has_member_change, may_remove_member, uncommitted_removal_indexes
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import SPACE_RETRY_S, retry_while_disk_full
+from dqlite_py.replica.journal.log_writer import AppendBatch, LogWriteResult
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 
 if TYPE_CHECKING:
-    from dqlite_py.peers.transport import PeerTransport
     from dqlite_py.replica.consensus.commit_stamps import CommitStamper
+    from dqlite_py.replica.peers.transport import PeerTransport
     from dqlite_py.replica.storage.hosted_database import HostedDatabase
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from dqlite_py.journal.log_writer import AppendBatch, LogWriteResult
-from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.lib.seams import Clock, Worker
 from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.seams import Clock, Worker
+from dqlite_py.replica.journal.log_writer import AppendBatch, LogWriteResult
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 
 _WEIGHT = 1 / 16  # of the latest write in the moving average
 _INITIAL_LATENCY_FACTOR = 8.0  # times the limit; about thirty fast writes bring it below

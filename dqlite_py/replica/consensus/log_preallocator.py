@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from dqlite_py.errors import DiskFull
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import SPACE_RETRY_S
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 
 _STEP_PAUSE_S: Final = 0.01
 

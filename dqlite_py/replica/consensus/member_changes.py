@@ -17,10 +17,10 @@ from dqlite_py.errors import (
     TooManyLearners,
     UnhealthyCluster,
 )
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, EntryKind, Message, decode_conf_change
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog, pack_member, unpack_member
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 
 COVERAGE_INCOMPLETE = b"lacks"  # a witness has trimmed entries that a server lacks
 COVERAGE_UNKNOWN = b"unknown"  # a witness does not know some server's match index

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState, RawNodeConfig, Snapshot
 from dqlite_py.replica.consensus.log_preallocator import LogPreallocator
 from dqlite_py.replica.core.entries import is_whole_transaction
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 
 
 def raft_config(

@@ -7,9 +7,9 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from dqlite_py.lib.seams import Clock, delay_to_next_multiple
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.owned_tasks import OwnedTasks
-from dqlite_py.seams import Clock, delay_to_next_multiple
 
 _MAX_IDLE_ENTRIES: Final = 2  # appended between two wake-ups
 _MIN_IDLE_ELECTION_TICKS: Final = 10  # leaves five heartbeats for each election timeout, as etcd requires

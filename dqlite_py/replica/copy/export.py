@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 
-from dqlite_py.disk_activity import COPY_STALL_S, DiskActivity
 from dqlite_py.errors import (
     CopyAborted,
     CopyRefused,
@@ -29,19 +28,20 @@ from dqlite_py.errors import (
     RequestTimeout,
     TooManyRequests,
 )
-from dqlite_py.journal.datadir import EXPORT_DIRECTORY
-from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.loop.tenants import CURRENT_TENANT, FairQuota, Tenant
+from dqlite_py.lib.disk_activity import COPY_STALL_S, DiskActivity
+from dqlite_py.lib.loop.tenants import CURRENT_TENANT, FairQuota, Tenant
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.frozen_set import FrozenSet
 from dqlite_py.replica.core.catalog import DatabaseRecord
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.journal.datadir import EXPORT_DIRECTORY
+from dqlite_py.replica.journal.raft_storage import RaftStorage
+from dqlite_py.replica.sqlite.frozen_file import FrozenFile
+from dqlite_py.replica.sqlite.image_vfs import DatabaseImage
+from dqlite_py.replica.sqlite.sanitized_image import SanitizedImage
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.sqlite.frozen_file import FrozenFile
-from dqlite_py.sqlite.image_vfs import DatabaseImage
-from dqlite_py.sqlite.sanitized_image import SanitizedImage
 
 CopyT = TypeVar("CopyT")
 

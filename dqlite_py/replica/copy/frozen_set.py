@@ -11,10 +11,10 @@ from typing import Final
 from dqlite_py.errors import CopyAborted, CorruptFile
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import FreeSpaceFloors, require_space_above
+from dqlite_py.replica.sqlite.frozen_file import FrozenFile, FrozenResources
+from dqlite_py.replica.sqlite.image_vfs import DatabaseImage
 from dqlite_py.replica.storage.handles import DatabaseHandles, Phase
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.sqlite.frozen_file import FrozenFile, FrozenResources
-from dqlite_py.sqlite.image_vfs import DatabaseImage
 from dqlite_py.vfs.overflow import WalOverflow
 
 _DIGEST_STEP_BYTES: Final = 1 << 20  # other jobs of the file worker wait for at most this much

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.lib.seams import Clock
 from dqlite_py.raft import RawNode, Role
-from dqlite_py.seams import Clock
+from dqlite_py.replica.peers.transport import PeerTransport
 
 CATCH_UP_RETENTION_S: Final = 60.0  # in addition to the duration of the transfer
 

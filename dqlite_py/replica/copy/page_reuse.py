@@ -13,7 +13,7 @@ from hashlib import blake2b
 from typing import Final
 
 from dqlite_py.errors import CorruptFile
-from dqlite_py.sqlite.frozen_file import MAX_FILE_READ_BYTES
+from dqlite_py.replica.sqlite.frozen_file import MAX_FILE_READ_BYTES
 
 PAGE_DIGESTS_CALL: Final = "snapshot.own"
 DIGEST_WINDOW_BYTES: Final = 4 << 20  # of the file per call; the receiver holds as much in memory

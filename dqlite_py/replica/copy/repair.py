@@ -34,9 +34,6 @@ from dqlite_py.errors import (
     RequestTimeout,
     SnapshotDamaged,
 )
-from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.datadir import REPAIR_DIRECTORY
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import ProgressState, Role
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
@@ -48,7 +45,10 @@ from dqlite_py.replica.copy.repair_space import RepairSpace
 from dqlite_py.replica.copy.snapshot_space import SnapshotSpace
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.journal.base_index import BaseIndex
+from dqlite_py.replica.journal.datadir import REPAIR_DIRECTORY
 from dqlite_py.replica.members.membership import MembershipChanger
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.file_copy import copy_error_from, sync_periodically
 from dqlite_py.replica.storage.hosted_database import HostedDatabase

@@ -23,12 +23,12 @@ from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.sqlite.connections import schema_distrusted
+from dqlite_py.replica.sqlite.frozen_file import MAX_FILE_READ_BYTES
+from dqlite_py.replica.sqlite.integrity import STRUCTURAL_PROBLEM_PREFIX
+from dqlite_py.replica.sqlite.supervised_query import StartDeadline, run_supervised
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.sqlite.connections import schema_distrusted
-from dqlite_py.sqlite.frozen_file import MAX_FILE_READ_BYTES
-from dqlite_py.sqlite.integrity import STRUCTURAL_PROBLEM_PREFIX
-from dqlite_py.sqlite.supervised_query import StartDeadline, run_supervised
 
 _START_DELAY_S = 10.0  # the server is busy right after its start
 # SQLite checks a database in one call, which takes a second at this size.

@@ -11,9 +11,7 @@ from hashlib import sha256
 from typing import Any, TypeVar
 
 from dqlite_py.errors import CopyRefused, DiskFull, PeerFailed, ReadInterrupted, SnapshotDamaged
-from dqlite_py.journal import base_index
-from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.manifest import LogManifest
+from dqlite_py.lib.seams import Disk, DiskFile
 from dqlite_py.raft import Message
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
@@ -34,10 +32,12 @@ from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.journal import base_index
+from dqlite_py.replica.journal.base_index import BaseIndex
+from dqlite_py.replica.journal.manifest import LogManifest
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.file_copy import sync_periodically
 from dqlite_py.replica.write.leadership import Leadership
-from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.vfs.checksums import StreamingChecksums
 
 T = TypeVar("T")

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.errors import CopyRefused, DiskFull, DqliteError, OutcomeUnknown, RequestRefused
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.copy.snapshot_format import (
     SNAPSHOT_OFFER_CALL,
@@ -21,6 +20,7 @@ from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catch_up import REPORT_LIFETIME_S, Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import format_mib
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.storage.database_set import DatabaseSet
 
 _OFFER_INTERVAL_S: Final = 1.0

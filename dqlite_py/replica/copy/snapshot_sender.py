@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.errors import CopyAborted, CopyRefused, CorruptFile, DiskFull, DqliteError, Fatal, SnapshotDamaged
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import Message, Snapshot, SnapshotTemporarilyUnavailable
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.consensus.driver import RaftDriver
@@ -27,6 +26,7 @@ from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
 from dqlite_py.replica.members.membership import MembershipChanger
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.storage.database_set import DatabaseSet
 
 _HANDOFF_PAUSE_S: Final = 30.0  # between leadership transfers, because the next leader may be no better

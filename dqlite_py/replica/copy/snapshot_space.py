@@ -11,10 +11,7 @@ from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
 from dqlite_py.errors import CopyRefused, DiskFull, OutcomeUnknown, PeerFailed, RequestRefused, SnapshotDamaged
-from dqlite_py.journal.datadir import REPAIR_DIRECTORY
-from dqlite_py.journal.discard_marker import MARKER_FILE, MissingEntry
-from dqlite_py.journal.log_writer import LogStorageLimits
-from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.lib.seams import Disk
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.consensus import log_extent
@@ -24,9 +21,12 @@ from dqlite_py.replica.core.catch_up import REPORT_LIFETIME_S, Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import FreeSpaceFloors, format_mib
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.journal.datadir import REPAIR_DIRECTORY
+from dqlite_py.replica.journal.discard_marker import MARKER_FILE, MissingEntry
+from dqlite_py.replica.journal.log_writer import LogStorageLimits
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.storage.database_set import DatabaseSet, total_size_bytes
 from dqlite_py.replica.write.leadership import Leadership
-from dqlite_py.seams import Disk
 
 _CHECKSUM_BYTES_PER_PAGE: Final = 8  # in both checksum files
 _WITNESS_TIMEOUT_S: Final = 2.0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.copy import page_reuse
 from dqlite_py.replica.copy.snapshot_format import (
     SnapshotChunk,
@@ -18,6 +17,7 @@ from dqlite_py.replica.copy.stage import Stage
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import format_mib
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.storage.partial_transactions import PARTS_FILE_SUFFIX
 
 

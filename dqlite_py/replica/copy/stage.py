@@ -9,7 +9,6 @@ from functools import partial
 from hashlib import sha256
 
 from dqlite_py.errors import CorruptFile
-from dqlite_py.journal.datadir import STAGING_DIRECTORY
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.copy.frozen_set import FrozenSet
@@ -18,6 +17,8 @@ from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.journal.datadir import STAGING_DIRECTORY
+from dqlite_py.replica.sqlite.frozen_file import FrozenFile
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.storage.partial_transactions import (
@@ -25,7 +26,6 @@ from dqlite_py.replica.storage.partial_transactions import (
     partial_transaction_file_record,
     read_transaction_part,
 )
-from dqlite_py.sqlite.frozen_file import FrozenFile
 
 
 def describe_file(hosted: HostedDatabase, size_bytes: int) -> SnapshotFile:

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
+from dqlite_py.lib.seams import Clock
 from dqlite_py.replica.core.catalog import CatalogHistory
-from dqlite_py.seams import Clock
 
 REPORT_LIFETIME_S: Final = 5.0  # of a delay whose finder repeats its report every second or two
 _LOG_QUIET_S: Final = 60.0  # a delay is logged again only after it has been absent for this long

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
-from dqlite_py.metrics.histogram import LONG_DURATION_BUCKETS_S, Histogram
+from dqlite_py.lib.metrics.histogram import LONG_DURATION_BUCKETS_S, Histogram
 
 
 def _by_member() -> defaultdict[int, Histogram]:

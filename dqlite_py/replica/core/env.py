@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from dqlite_py.lib.seams import Clock, Disk, Random, Worker, WorkerFactory
 from dqlite_py.replica.core.catalog import CatalogHistory
 from dqlite_py.replica.core.catch_up import CatchUpDelays
 from dqlite_py.replica.core.counters import ReplicaCounters
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import OwnedTasks
 from dqlite_py.replica.core.read_index import AppliedIndex
-from dqlite_py.seams import Clock, Disk, Random, Worker, WorkerFactory
 
 EventLogger = Callable[[str, dict[str, Any]], None]
 """A function that logs an event, given its message and its structured fields."""

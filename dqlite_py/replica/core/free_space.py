@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from dqlite_py.errors import DiskFailed
-from dqlite_py.seams import Disk
+from dqlite_py.lib.seams import Disk
 
 NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE)  # see ``OutOfDescriptors``
 SPACE_REPORT_CALL: Final = "space.report"

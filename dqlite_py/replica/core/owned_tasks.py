@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, Fatal, classify_disk_error
-from dqlite_py.seams import GuardedWorker, Worker
+from dqlite_py.lib.seams import GuardedWorker, Worker
 
 
 class OwnedTasks:

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from dqlite_py.errors import RequestTimeout, TooManyRequests
-from dqlite_py.loop.promise import Promise
-from dqlite_py.seams import Clock
+from dqlite_py.lib.loop.promise import Promise
+from dqlite_py.lib.seams import Clock
 
 
 class AppliedIndex:

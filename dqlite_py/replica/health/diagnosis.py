@@ -6,14 +6,14 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from dqlite_py.disk_activity import STALL_S
 from dqlite_py.errors import DiskFailed
-from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.lib.disk_activity import STALL_S
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.free_space import SpaceReport
 from dqlite_py.replica.network.links import NETWORK_REMEDY, LinkMonitor
+from dqlite_py.replica.peers.transport import PeerTransport
 
 _CHECK_INTERVAL_S: Final = 0.45
 _SPACE_INTERVAL_S: Final = 1.9

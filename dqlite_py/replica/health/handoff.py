@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from dqlite_py.disk_activity import COPY_STALL_S, STALL_S
+from dqlite_py.lib.disk_activity import COPY_STALL_S, STALL_S
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.space_monitor import SpaceMonitor
 from dqlite_py.replica.consensus.driver import RaftDriver

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.health.diagnosis import SelfDiagnosis
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.storage.database_set import DatabaseSet
 
 _PATIENCE_S: Final = 0.5

@@ -16,10 +16,10 @@ from typing import Final
 import msgpack
 
 from dqlite_py.errors import BadLeaderTransferee, NotLeader, OutcomeUnknown, RequestRefused, RequestTimeout
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.members.membership import MembershipChanger
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.write.leadership import Leadership
 
 FITNESS_CALL: Final = "leader.fitness"

@@ -29,8 +29,7 @@ from dqlite_py.errors import (
     RequestTimeout,
     UnhealthyCluster,
 )
-from dqlite_py.loop.deadlines import require_time_left
-from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.lib.loop.deadlines import require_time_left
 from dqlite_py.raft import ConfChange, ConfChangeKind, ProposalDropped, RawNode, Role
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.consensus.member_changes import (
@@ -48,6 +47,7 @@ from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.catch_up import SICKNESSES, Cause
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.limits import DEFAULT_LEADER_PRIORITY
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.write.leadership import Leadership
 
 _REQUEST_ID_BYTES = 16

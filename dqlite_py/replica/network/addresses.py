@@ -10,14 +10,14 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from dqlite_py.config import DEFAULT_PEER_URLS
-from dqlite_py.config.data_directory import PEER_URLS_FILE
 from dqlite_py.errors import DiskFull, DqliteError, Fatal, PeerUrlExists
-from dqlite_py.peers.outbound import peer_url_to_address
+from dqlite_py.lib.config import DEFAULT_PEER_URLS
+from dqlite_py.lib.config.data_directory import PEER_URLS_FILE
+from dqlite_py.lib.seams import replace_file
 from dqlite_py.replica.contract import CallRouter, Member
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.network.reachability import UNREACHABLE_GRACE_S, PeerView, with_placeholder
-from dqlite_py.seams import replace_file
+from dqlite_py.replica.peers.outbound import peer_url_to_address
 
 PUBLISH_RETRY_S: Final = 2.0
 PEER_URLS_FILE_FORMAT: Final = 1

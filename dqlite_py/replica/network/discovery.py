@@ -10,11 +10,11 @@ from typing import Final
 import msgpack
 
 from dqlite_py.errors import DiskFull, DqliteError
-from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.lib.seams import Disk, replace_file
 from dqlite_py.replica.contract import CallRouter
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.network.reachability import UNREACHABLE_GRACE_S
-from dqlite_py.seams import Disk, replace_file
+from dqlite_py.replica.peers.transport import PeerTransport
 
 KNOWN_ADDRESSES_CALL: Final = "peers.met"  # the response is [[member id, [peer URL, ...]], ...]
 LOOKUP_URLS_FILE: Final = "lookup-urls.json"  # {member id: [URL, ...]}; only a hint, so it may be missing

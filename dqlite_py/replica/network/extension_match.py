@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from itertools import combinations
 
 from dqlite_py.replica.contract import Member
-from dqlite_py.sqlite.extensions import DIGEST_PREFIX, Mismatch
+from dqlite_py.replica.sqlite.extensions import DIGEST_PREFIX, Mismatch
 
 _MISSING, _UNKNOWN = "missing", "unknown"
 

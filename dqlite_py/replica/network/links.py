@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
-from dqlite_py.peers.contract import RETRANSMISSION_S, PeerCounters
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.catch_up import Cause
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.peers.contract import RETRANSMISSION_S, PeerCounters
+from dqlite_py.replica.peers.transport import PeerTransport
 
 LINK_PROBE_CALL: Final = "link.probe"
 NETWORK_REMEDY: Final = "check the network of {} for packet loss, for a firewall rule, and for a wrong MTU"

@@ -7,14 +7,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from dqlite_py.peers.contract import PeerCallResult
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import LocalMessageFromPeer, Message, MessageKind, PeerNotFound, ProposalDropped
 from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import CallRouter
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.network.reachability import UnreachablePeers
+from dqlite_py.replica.peers.contract import PeerCallResult
+from dqlite_py.replica.peers.transport import PeerTransport
 
 MAX_TRACKED_REJECTIONS = 64
 REJECTION_LOG_QUIET_S = 60.0

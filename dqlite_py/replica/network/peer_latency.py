@@ -15,10 +15,10 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
-from dqlite_py.peers.contract import PeerCounters
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.peers.contract import PeerCounters
+from dqlite_py.replica.peers.transport import PeerTransport
 
 _CHECK_INTERVAL_S: Final = 5.0
 _MIN_ROUND_TRIPS: Final = 2

@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from dqlite_py.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.catch_up import REPORT_LIFETIME_S, Cause
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE
+from dqlite_py.replica.peers.transport import PeerTransport
 
 UNREACHABLE_GRACE_S: Final = 3.0
 """Shorter outages are normal during restarts and elections, and are not reported."""

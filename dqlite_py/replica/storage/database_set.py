@@ -19,29 +19,29 @@ from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, OutOfDescriptors, classify_disk_error
-from dqlite_py.journal import base_index
-from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.checksum_file import ChecksumFile
-from dqlite_py.journal.datadir import DAMAGED_DIRECTORY, REPAIR_DIRECTORY, TEMPORARY_DIRECTORY, DataDir
-from dqlite_py.journal.discard_marker import DiscardMarker, MissingEntry
-from dqlite_py.journal.reserve import DiskReserve
-from dqlite_py.journal.undo_file import UndoFile
+from dqlite_py.lib.seams import Clock, Disk, Worker, WorkerFactory
 from dqlite_py.replica.contract import StateMachine
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, Catalog, DatabaseRecord
 from dqlite_py.replica.core.entries import CreateDatabaseEntry
 from dqlite_py.replica.core.free_space import require_statement_journal_space, require_temporary_space
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.journal import base_index
+from dqlite_py.replica.journal.base_index import BaseIndex
+from dqlite_py.replica.journal.checksum_file import ChecksumFile
+from dqlite_py.replica.journal.datadir import DAMAGED_DIRECTORY, REPAIR_DIRECTORY, TEMPORARY_DIRECTORY, DataDir
+from dqlite_py.replica.journal.discard_marker import DiscardMarker, MissingEntry
+from dqlite_py.replica.journal.reserve import DiskReserve
+from dqlite_py.replica.journal.undo_file import UndoFile
+from dqlite_py.replica.sqlite.checkpoint import opener_retrying_on_disk_full
+from dqlite_py.replica.sqlite.database import Database
+from dqlite_py.replica.sqlite.extensions import NO_EXTENSIONS, Extensions
+from dqlite_py.replica.sqlite.statement_errors import request_error
+from dqlite_py.replica.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.replica.storage.handles import Phase
 from dqlite_py.replica.storage.hosted_database import HostedDatabase, SharedDatabaseResources
 from dqlite_py.replica.storage.open_databases import OpenDatabases
 from dqlite_py.replica.storage.partial_transactions import PartialTransactionFile, partial_transaction_file_record
-from dqlite_py.seams import Clock, Disk, Worker, WorkerFactory
-from dqlite_py.sqlite.checkpoint import opener_retrying_on_disk_full
-from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.extensions import NO_EXTENSIONS, Extensions
-from dqlite_py.sqlite.statement_errors import request_error
-from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums, page_checksum
 from dqlite_py.vfs.files import require_no_leftover_journals
 from dqlite_py.vfs.overflow import WalOverflow

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from dqlite_py.errors import CopyRefused, DiskFailed
+from dqlite_py.lib.seams import DiskFile
 from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS
-from dqlite_py.seams import DiskFile
 
 # A large file is synced each time it has grown by this much. The log's fsync may have to wait for
 # all unwritten data on the file system, which can take a second for a gigabyte.

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from dqlite_py.errors import ReadInterrupted, ServerStopped
-from dqlite_py.seams import Worker
+from dqlite_py.lib.seams import Worker
 
 T = TypeVar("T")
 _INTERRUPT_INTERVAL_S: Final = 0.002  # SQLite ignores an interrupt before a statement's first step

@@ -33,25 +33,25 @@ from dqlite_py.errors import (
     RequestTimeout,
     TooManyRequests,
 )
-from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.checksum_file import ChecksumFile
-from dqlite_py.journal.undo_file import UndoFile
-from dqlite_py.loop.promise import Promise
-from dqlite_py.loop.shield import shielded
+from dqlite_py.lib.loop.promise import Promise
+from dqlite_py.lib.loop.shield import shielded
+from dqlite_py.lib.seams import Worker, WorkerFactory
 from dqlite_py.replica.contract import DatabaseStatus, SqlConnection, StateMachine
 from dqlite_py.replica.core.catalog import DatabaseRecord
 from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import FailStopWorker
+from dqlite_py.replica.journal.base_index import BaseIndex
+from dqlite_py.replica.journal.checksum_file import ChecksumFile
+from dqlite_py.replica.journal.undo_file import UndoFile
+from dqlite_py.replica.sqlite.database import Database, WalPosition
+from dqlite_py.replica.sqlite.readers import ReadCancellation
+from dqlite_py.replica.sqlite.writer_thread import WriterThread
 from dqlite_py.replica.storage.handles import OPEN, DatabaseHandles, Phase
 from dqlite_py.replica.storage.open_databases import OpenDatabases
 from dqlite_py.replica.storage.partial_transactions import PartialTransactionFile
 from dqlite_py.replica.storage.read_scheduler import ReadAttempts
 from dqlite_py.replica.storage.reader_threads import ReaderThreads
-from dqlite_py.seams import Worker, WorkerFactory
-from dqlite_py.sqlite.database import Database, WalPosition
-from dqlite_py.sqlite.readers import ReadCancellation
-from dqlite_py.sqlite.writer_thread import WriterThread
 from dqlite_py.vfs import frames
 
 T = TypeVar("T")

@@ -13,9 +13,9 @@ from contextlib import closing
 from typing import Final
 
 from dqlite_py.errors import CorruptFile, DiskFailed
-from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.lib.seams import Disk
 from dqlite_py.replica.core.catalog import DatabaseRecord
-from dqlite_py.seams import Disk
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from dqlite_py.vfs.checksums import DamagedPageError, PageChecksums
 
 PARTS_FILE_SUFFIX: Final = "+parts"  # database names cannot contain a plus sign

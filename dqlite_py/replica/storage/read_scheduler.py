@@ -23,11 +23,11 @@ from typing import Any, Generic, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 from dqlite_py.errors import ReadOvertaken, TooManyRequests
-from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
-from dqlite_py.loop.tenants import CURRENT_TENANT
+from dqlite_py.lib.loop.client_context import CURRENT_CLIENT, ClientState
+from dqlite_py.lib.loop.tenants import CURRENT_TENANT
+from dqlite_py.lib.seams import Worker
+from dqlite_py.replica.sqlite.readers import ReadCancellation
 from dqlite_py.replica.storage.handles import DatabaseHandles
-from dqlite_py.seams import Worker
-from dqlite_py.sqlite.readers import ReadCancellation
 
 T = TypeVar("T")
 

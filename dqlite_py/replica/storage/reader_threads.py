@@ -8,13 +8,13 @@ from functools import partial
 from typing import TypeVar
 
 from dqlite_py.errors import ReadInterrupted
-from dqlite_py.loop.tenants import CURRENT_TENANT
+from dqlite_py.lib.loop.tenants import CURRENT_TENANT
+from dqlite_py.lib.seams import Worker, WorkerFactory
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.sqlite.database import Database
+from dqlite_py.replica.sqlite.readers import ReadCancellation
 from dqlite_py.replica.storage.handles import DatabaseHandles
 from dqlite_py.replica.storage.read_scheduler import ReadScheduler
-from dqlite_py.seams import Worker, WorkerFactory
-from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.readers import ReadCancellation
 
 T = TypeVar("T")
 _SUSPENSION_S = 1.0  # how long tenants' reads pause so that a checkpoint can complete

@@ -9,11 +9,11 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from dqlite_py.crc32 import crc32
 from dqlite_py.errors import ServerStopped, classify_disk_error
+from dqlite_py.lib.crc32 import crc32
+from dqlite_py.lib.seams import Disk, DiskFile, Worker
 from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS, require_temporary_space
 from dqlite_py.replica.storage.file_copy import sync_periodically
-from dqlite_py.seams import Disk, DiskFile, Worker
 
 T = TypeVar("T")
 _BLOCK_BYTES = 4096

@@ -6,11 +6,11 @@ from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
 from typing import Any
 
-from dqlite_py.crc32 import crc32
 from dqlite_py.errors import CorruptFile, DiskFull, ReadInterrupted
+from dqlite_py.lib.crc32 import crc32
+from dqlite_py.lib.seams import Disk, Worker
 from dqlite_py.replica.core.free_space import require_temporary_space
 from dqlite_py.replica.storage.file_copy import copy_error_from
-from dqlite_py.seams import Disk, Worker
 
 
 class ResultSpool:

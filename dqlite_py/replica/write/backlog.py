@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any, Final
 
 from dqlite_py.errors import NoLeader, NotLeader, PeerUnreachable, RequestTimeout, TooManyRequests
-from dqlite_py.loop.client_context import hold_request_memory
-from dqlite_py.loop.deadlines import RequestDeadline, time_left_s
-from dqlite_py.loop.promise import Promise
+from dqlite_py.lib.loop.client_context import hold_request_memory
+from dqlite_py.lib.loop.deadlines import RequestDeadline, time_left_s
+from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.write.write_queue import fail_promise
 

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.loop.promise import Promise
-from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import PrimaryStateMachine
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.write.write_queue import fail_promise
 
 FORWARD_WRITE_CALL: Final = "write"

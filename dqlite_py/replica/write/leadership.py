@@ -23,11 +23,11 @@ from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.sqlite.database import Database
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.pipeline import WritePipeline
 from dqlite_py.replica.write.space_ledger import SpaceLedger
-from dqlite_py.sqlite.database import Database
 
 T = TypeVar("T")
 

@@ -26,20 +26,20 @@ from dqlite_py.errors import (
     RequestTooLarge,
     TooManyRequests,
 )
-from dqlite_py.loop.promise import Promise
+from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.sqlite.database import BatchOutcome
+from dqlite_py.replica.sqlite.statement_errors import StatementAbandoned
 from dqlite_py.replica.storage.hosted_database import HostedDatabase, SpeculativeBatch, WriteRequest
 from dqlite_py.replica.write.commit_group import CommitGroup, MergeableCommit
 from dqlite_py.replica.write.space_ledger import FixedReservation, SpaceLedger
 from dqlite_py.replica.write.write_budget import disk_cost_of, write_budget_for
 from dqlite_py.replica.write.write_lock import WriteLockScheduler
 from dqlite_py.replica.write.write_queue import GroupCommitDelay, WriteQueue, fail_promise, resolve_promise
-from dqlite_py.sqlite.database import BatchOutcome
-from dqlite_py.sqlite.statement_errors import StatementAbandoned
 from dqlite_py.vfs import frames
 
 # The outcome, the entry's metadata and its pages. These are empty if there are none, or if they need several entries.

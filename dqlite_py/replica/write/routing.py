@@ -23,13 +23,13 @@ from dqlite_py.errors import (
     RequestTimeout,
     TooManyRequests,
 )
-from dqlite_py.loop.promise import Promise
-from dqlite_py.peers.contract import PeerCallResult
-from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import PrimaryStateMachine
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.peers.contract import PeerCallResult
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.write.backlog import RETRYABLE_ERRORS, WriteBacklog
 from dqlite_py.replica.write.forwarding import FORWARD_WRITE_CALL, WriteForwarder
 from dqlite_py.replica.write.leadership import Leadership

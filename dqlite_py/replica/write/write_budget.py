@@ -6,13 +6,13 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Final
 
+from dqlite_py.lib.system.time_slices import wait_if_slice_expired
 from dqlite_py.replica.contract import WriteIntent
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.sqlite.statement_errors import SQLITE_FULL, StatementError
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.space_ledger import NO_DISK_COST, DiskCost, SpaceLedger, SpaceShortage
-from dqlite_py.sqlite.statement_errors import SQLITE_FULL, StatementError
-from dqlite_py.system.time_slices import wait_if_slice_expired
 
 # Deletions may enlarge a database by this much while its disk is full: they write idempotency
 # records and the change feed.

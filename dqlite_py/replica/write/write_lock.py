@@ -22,19 +22,19 @@ from dqlite_py.errors import (
     RequestTimeout,
     TransactionEnded,
 )
-from dqlite_py.loop.deadlines import time_left_s
-from dqlite_py.loop.promise import Promise
+from dqlite_py.lib.loop.deadlines import time_left_s
+from dqlite_py.lib.loop.promise import Promise
+from dqlite_py.lib.seams import Worker
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.sqlite.database import BatchOutcome
+from dqlite_py.replica.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY, ReadSnapshot
+from dqlite_py.replica.sqlite.replacement import ReplacementSource
+from dqlite_py.replica.sqlite.writers import WriterConnections
 from dqlite_py.replica.storage.hosted_database import HostedDatabase, SpeculativeBatch, WriteRequest
 from dqlite_py.replica.write.write_budget import WriteBudget
 from dqlite_py.replica.write.write_queue import database_locked_error, fail_promise
-from dqlite_py.seams import Worker
-from dqlite_py.sqlite.database import BatchOutcome
-from dqlite_py.sqlite.read_snapshots import NO_SNAPSHOT_MEMORY, ReadSnapshot
-from dqlite_py.sqlite.replacement import ReplacementSource
-from dqlite_py.sqlite.writers import WriterConnections
 
 
 @dataclass(slots=True, eq=False)

@@ -17,12 +17,12 @@ from dqlite_py.errors import (
     RequestTimeout,
     TooManyRequests,
 )
-from dqlite_py.loop.deadlines import time_left_s
-from dqlite_py.loop.promise import Promise
+from dqlite_py.lib.loop.deadlines import time_left_s
+from dqlite_py.lib.loop.promise import Promise
+from dqlite_py.lib.seams import Clock
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.sqlite.statement_errors import SQLITE_BUSY, StatementError
 from dqlite_py.replica.storage.hosted_database import WriteRequest
-from dqlite_py.seams import Clock
-from dqlite_py.sqlite.statement_errors import SQLITE_BUSY, StatementError
 
 
 def resolve_promise(promise: Promise[Any], value: Any) -> None:

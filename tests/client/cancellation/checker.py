@@ -12,7 +12,7 @@ from contextlib import closing
 from typing import Any, NamedTuple
 
 import dqlite_py
-from dqlite_py.session.failover import EARLIER_ATTEMPT_MESSAGE
+from dqlite_py.sql.session.failover import EARLIER_ATTEMPT_MESSAGE
 from tests.client.cancellation.steps import (
     CHANGE_LEADER,
     COMMIT,

@@ -10,8 +10,8 @@ from itertools import count
 from random import Random
 
 import dqlite_py
-from dqlite_py.session import admin
-from dqlite_py.session.transport import run_blocking
+from dqlite_py.sql.session import admin
+from dqlite_py.sql.session.transport import run_blocking
 from tests.client.cancellation.checker import InterruptedRun, check_history
 from tests.client.cancellation.injection import SignalAnywhere, SignalAtBlockingCalls, TaskCanceller
 from tests.client.cancellation.steps import SETUP

@@ -14,10 +14,10 @@ import dqlite_py
 from dqlite_py.client import grpc_transport
 from dqlite_py.client.sockets import BlockingSocket
 from dqlite_py.pb import sql_pb2
-from dqlite_py.session import admin, session, session_state
-from dqlite_py.session.failover import Idempotency
-from dqlite_py.session.transaction import Request
-from dqlite_py.session.transport import EXECUTE_RPC, run_blocking
+from dqlite_py.sql.session import admin, session, session_state
+from dqlite_py.sql.session.failover import Idempotency
+from dqlite_py.sql.session.transaction import Request
+from dqlite_py.sql.session.transport import EXECUTE_RPC, run_blocking
 from tests.client.cancellation.injection import EXPECTED_WARNINGS, SignalAnywhere
 from tests.kit.fakes.sql import FakeSql
 

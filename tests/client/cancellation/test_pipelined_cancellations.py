@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from dqlite_py.client import blob
-from dqlite_py.session import scripts, statements
+from dqlite_py.sql.session import scripts, statements
 from harness.processes import Cluster, spawn
 from harness.products import Dqlite
 from tests.client.cancellation import steps

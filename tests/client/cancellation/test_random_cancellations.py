@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from dqlite_py.client import blob
-from dqlite_py.session import scripts, statements
+from dqlite_py.sql.session import scripts, statements
 from harness.mixed_versions import released_server
 from harness.processes import Cluster
 from harness.products import Dqlite

@@ -11,7 +11,7 @@ import dqlite_py
 from tests.client.programs.contents import TABLES, assert_same, contents, typed
 from tests.client.programs.functions import register_functions
 from tests.client.programs.generator import COMMIT, ROLLBACK, WORDS, Step, StepGenerator, run_step
-from tests.sql.changes.feed_copy import apply_changes
+from tests.sql.service.changes.feed_copy import apply_changes
 
 TIMEOUT_S = 60
 LAST_CHANGE = "CREATE TABLE the_end(a)"

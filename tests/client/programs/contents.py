@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from dqlite_py.sqltext import quote_identifier
+
+def quote_identifier(name):
+    """The product's own function has another module in a release, with which this one runs too."""
+    return '"' + name.replace('"', '""') + '"'
+
 
 SCHEMA = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '_dqlite_*' ORDER BY name"""

@@ -13,7 +13,7 @@ import apsw
 import pytest
 
 import dqlite_py
-from dqlite_py.session import dump
+from dqlite_py.sql.session import dump
 from tests.client.programs.contents import assert_same, contents
 from tests.client.programs.shell import shell
 

@@ -15,8 +15,8 @@ from sqlalchemy import create_engine, event, text
 
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.session import deferred, spool
-from dqlite_py.session.states import State
+from dqlite_py.sql.session import deferred, spool
+from dqlite_py.sql.session.states import State
 from harness.embedded import node
 from harness.processes import Cluster, run
 from harness.products import Dqlite
@@ -248,7 +248,7 @@ def test_rows_that_cannot_be_spooled_fail_only_their_cursor(url, monkeypatch, ob
 
 
 def test_reads_that_are_too_large_to_record_are_checked_by_table(pair, monkeypatch):
-    monkeypatch.setattr("dqlite_py.session.transaction.MAX_REPLAY_BYTES", 0)
+    monkeypatch.setattr("dqlite_py.sql.session.transaction.MAX_REPLAY_BYTES", 0)
     reader, writer = pair
     for sql in ("BEGIN", FIRST):
         reader.execute(sql)

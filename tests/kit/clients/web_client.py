@@ -7,7 +7,7 @@ import json
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
-from dqlite_py.http.web import WebHandler, WebRequest
+from dqlite_py.lib.http.web import WebHandler, WebRequest
 
 
 class RecordedResponse:

@@ -7,11 +7,11 @@ from collections.abc import Awaitable
 from random import Random
 from typing import Any, TypeVar
 
-from dqlite_py.auth.passwords import MIN_BCRYPT_COST, PasswordHasher
-from dqlite_py.auth.service import AuthService
-from dqlite_py.auth.state import Caller
-from dqlite_py.auth.tokens import SimpleTokens
-from dqlite_py.kv.service import AuthCommandWriter
+from dqlite_py.etcd.auth.passwords import MIN_BCRYPT_COST, PasswordHasher
+from dqlite_py.etcd.auth.service import AuthService
+from dqlite_py.etcd.auth.state import Caller
+from dqlite_py.etcd.auth.tokens import SimpleTokens
+from dqlite_py.etcd.kv.service import AuthCommandWriter
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.clients.users import add_user, grant, grant_role
 from tests.kit.fakes.single_etcd import SingleEtcd

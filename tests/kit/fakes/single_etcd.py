@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from dqlite_py.kv.commands import KvCommand, KvCommandKind
-from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.kv.range_encoding import EncodedRangeResponse
-from dqlite_py.kv.service import KvService
+from dqlite_py.etcd.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.etcd.kv.machine import EtcdStateMachine
+from dqlite_py.etcd.kv.range_encoding import EncodedRangeResponse
+from dqlite_py.etcd.kv.service import KvService
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.fakes.single_replica import SingleReplica

@@ -21,12 +21,12 @@ from typing import Any
 import apsw
 import grpc
 
-from dqlite_py.api.error_codes import REASON_BY_ERROR, STATUS_BY_ERROR, grpc_status_of
 from dqlite_py.errors import DatabaseExists, DatabaseNotFound, DqliteError
-from dqlite_py.http.grpc.service import REASON_TRAILER
+from dqlite_py.lib.http.grpc.service import REASON_TRAILER
 from dqlite_py.pb import rpc_pb2, sql_pb2
-from dqlite_py.sql import values
-from dqlite_py.sqlite.statement_errors import StatementError
+from dqlite_py.replica.sqlite.statement_errors import StatementError
+from dqlite_py.server.api.error_codes import REASON_BY_ERROR, STATUS_BY_ERROR, grpc_status_of
+from dqlite_py.sql.service import values
 from tests.kit.fakes.sql_database import FakeDatabase
 
 TRANSACTION_MAX_S = 5.0

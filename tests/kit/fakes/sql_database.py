@@ -15,11 +15,11 @@ from typing import Any
 import apsw
 
 from dqlite_py.pb import sql_pb2
-from dqlite_py.sql import idempotency, values
-from dqlite_py.sql.machine import MAX_RESULT_BYTES, SqlCommand, SqlMachine
-from dqlite_py.sqlite.statement_errors import StatementError
-from dqlite_py.user_sql.restore import UPLOAD_FILE, RestoreImage
-from dqlite_py.user_sql.statements import Row, StatementRunner
+from dqlite_py.replica.sqlite.statement_errors import StatementError
+from dqlite_py.sql.engine.restore import UPLOAD_FILE, RestoreImage
+from dqlite_py.sql.engine.statements import Row, StatementRunner
+from dqlite_py.sql.service import idempotency, values
+from dqlite_py.sql.service.machine import MAX_RESULT_BYTES, SqlCommand, SqlMachine
 from tests.kit.simulation.scratch import scratch_files
 
 CHUNK_ROWS = 50

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dqlite_py.errors import Compacted
-from dqlite_py.http.grpc.service import as_message_list
+from dqlite_py.etcd.watch.history import DELETE_EVENT, PUT_EVENT, StoredEvent
+from dqlite_py.etcd.watch.hub import WatchHub
+from dqlite_py.etcd.watch.stream import AuthorizeWatch, allow_all_watches
+from dqlite_py.lib.http.grpc.service import as_message_list
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.history import DELETE_EVENT, PUT_EVENT, StoredEvent
-from dqlite_py.watch.hub import WatchHub
-from dqlite_py.watch.stream import AuthorizeWatch, allow_all_watches
 from tests.kit.fakes.replica import FakeReplica
 
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 
-from dqlite_py.journal import AppendBatch, LogManifest, LogStorageLimits, RaftStorage, manifest
 from dqlite_py.raft import NO_LIMIT, ConfState, Entry, EntryKind, HardState
+from dqlite_py.replica.journal import AppendBatch, LogManifest, LogStorageLimits, RaftStorage, manifest
 from tests.kit.simulation.disk import SimulatedDisk
 
 DIRECTORY = "/data"

@@ -6,8 +6,8 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
+from dqlite_py.etcd.watch.stream import COMPACTED_CANCEL_REASON, DUPLICATE_ID_CANCEL_REASON, EMPTY_RANGE_CANCEL_REASON
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.stream import COMPACTED_CANCEL_REASON, DUPLICATE_ID_CANCEL_REASON, EMPTY_RANGE_CANCEL_REASON
 from tests.kit.fakes.watching import FakeChange, FakeStore, inside
 
 NO_PUT, NO_DELETE = rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE

@@ -14,14 +14,9 @@ from typing import Any
 
 from dqlite_py.cluster import ids
 from dqlite_py.errors import Fatal, ReadersBusy, ServerStopped
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir, MemberIdentity
-from dqlite_py.journal.log_writer import LogStorageLimits
-from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.kv.compactor import Compactor
-from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.kv.service import KvService
+from dqlite_py.etcd.kv.compactor import Compactor
+from dqlite_py.etcd.kv.machine import EtcdStateMachine
+from dqlite_py.etcd.kv.service import KvService
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import ConfState
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
@@ -29,6 +24,11 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.datadir import DataDir, MemberIdentity
+from dqlite_py.replica.journal.log_writer import LogStorageLimits
+from dqlite_py.replica.journal.manifest import LogManifest
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.startup import joining_manifest
 from tests.kit.simulation import previous_release

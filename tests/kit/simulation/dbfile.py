@@ -8,7 +8,7 @@ from typing import Any
 
 import apsw
 
-from dqlite_py.seams import Disk, DiskFile
+from dqlite_py.lib.seams import Disk, DiskFile
 from dqlite_py.vfs.files import BASE_VFS
 
 

@@ -7,7 +7,7 @@ from collections.abc import Set
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from dqlite_py.disk_activity import FLUSH_STEP_BYTES, SEEK_BYTES
+from dqlite_py.lib.disk_activity import FLUSH_STEP_BYTES, SEEK_BYTES
 from tests.kit.simulation.disk import SECTOR_BYTES
 
 _SYNCS = ("fdatasync", "sync_dir")

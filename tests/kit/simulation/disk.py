@@ -25,7 +25,7 @@ from collections.abc import Callable, Set
 from random import Random
 from weakref import WeakSet
 
-from dqlite_py.disk_activity import DiskActivity
+from dqlite_py.lib.disk_activity import DiskActivity
 
 SECTOR_BYTES = 512
 READ_OPERATIONS = ("pread", "read", "size", "listdir", "exists")

@@ -8,9 +8,15 @@ from collections.abc import Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerCallResult, PeerIdentity, TransportLimits, VersionRange
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft.messages import Message, MessageKind
+from dqlite_py.replica.peers.contract import (
+    SUPPORTED_VERSIONS,
+    PeerCallResult,
+    PeerIdentity,
+    TransportLimits,
+    VersionRange,
+)
+from dqlite_py.replica.peers.transport import PeerTransport
 from tests.kit.simulation.loop import SimClock
 from tests.kit.simulation.network import SimNetwork
 

@@ -21,6 +21,8 @@ from harness import released
 _PACKAGE = "previous_dqlite_py"
 # The released replica imports ``released_errors``, which the checkout lacks.
 _RELEASED_IMPORT = re.compile(r"(?<=from )dqlite_py(?=\.(raft|journal|peers|replica)\b| import released_errors)")
+# The release imports these packages of the checkout by other names.
+_LIB_IMPORT = re.compile(r"(?<=from dqlite_py)(?=\.(config|crc32|disk_activity|loop|metrics|seams|system)\b)")
 _SHARED_MODULES = ("raft.messages", "raft.errors", "raft.confchange", "replica.contract")
 
 
@@ -29,6 +31,7 @@ class _RenamingLoader(SourceFileLoader):
 
     def get_code(self, fullname: str) -> CodeType:
         source = _RELEASED_IMPORT.sub(_PACKAGE, Path(self.path).read_text())
+        source = _LIB_IMPORT.sub(".lib", source).replace("from dqlite_py.sqlite", "from dqlite_py.replica.sqlite")
         return compile(source, self.path, "exec")
 
     @classmethod
@@ -48,15 +51,20 @@ def _install() -> None:
         sys.modules[f"{_PACKAGE}.{name}"] = import_module(f"dqlite_py.{name}")
 
 
+def _released_name(module: str) -> str:
+    return re.sub(r"\.replica(?=\.(journal|peers|sqlite)\b)", "", module)
+
+
 def counterpart(definition: Any) -> Any:
     """Return the release's version of a class or function of the replication layer. Raises NotInClone."""
     _install()
-    return getattr(import_module(definition.__module__.replace("dqlite_py", _PACKAGE, 1)), definition.__name__)
+    module = _released_name(definition.__module__).replace("dqlite_py", _PACKAGE, 1)
+    return getattr(import_module(module), definition.__name__)
 
 
 def converted(settings: Any) -> Any:
     """Return the release's version of a dataclass of settings. Fields that have their default get the release's."""
-    if not is_dataclass(settings) or not _RELEASED_IMPORT.search(f"from {settings.__module__}"):
+    if not is_dataclass(settings) or not _RELEASED_IMPORT.search(f"from {_released_name(settings.__module__)}"):
         return settings
     kind = counterpart(type(settings))
     known = {field.name for field in fields(kind)}

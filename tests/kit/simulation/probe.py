@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
 from dqlite_py.replica.assembly import ReplicaComponents
 from dqlite_py.replica.consensus.driver import RaftDriver
@@ -12,7 +10,9 @@ from dqlite_py.replica.copy.snapshot_sender import SnapshotSender
 from dqlite_py.replica.copy.snapshot_transfer import SnapshotTransfer
 from dqlite_py.replica.copy.stage import Stage
 from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from dqlite_py.replica.network.peer_events import PeerEventHandler
+from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.leadership import Leadership
 from dqlite_py.replica.write.pipeline import WritePipeline

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import dropwhile
 from typing import Any, TypeVar
 
-from dqlite_py.disk_activity import DiskActivity, DiskOperation
+from dqlite_py.lib.disk_activity import DiskActivity, DiskOperation
 from tests.kit.simulation.device import Device, Request
 from tests.kit.simulation.loop import SimWorker, SimWorkers
 

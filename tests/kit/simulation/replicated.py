@@ -10,8 +10,8 @@ from typing import Any
 import apsw
 
 from dqlite_py.errors import KeyNotFound
-from dqlite_py.sqlite.database import BatchOutcome, Database
-from dqlite_py.sqlite.integrity import database_problems
+from dqlite_py.replica.sqlite.database import BatchOutcome, Database
+from dqlite_py.replica.sqlite.integrity import database_problems
 from dqlite_py.vfs.file_header import empty_database_image
 from dqlite_py.vfs.frames import FrameBatch, decode, encode
 

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import apsw
 
-from dqlite_py.backup.restore import Carryover, RestoreSource, stage_backup
-from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotOrigin, snapshot_chunks
-from dqlite_py.journal.datadir import DataDir
-from dqlite_py.kv.store import FIRST_REVISION
+from dqlite_py.backup.formats.snapshot_file import DatabaseSource, SnapshotOrigin, snapshot_chunks
+from dqlite_py.backup.restore.new_cluster import Carryover, RestoreSource, stage_backup
+from dqlite_py.etcd.kv.store import FIRST_REVISION
+from dqlite_py.lib.system.disk import OsDisk
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.journal.datadir import DataDir
 from dqlite_py.replica.startup import bootstrap_manifest
-from dqlite_py.system.disk import OsDisk
 from dqlite_py.vfs.file_header import empty_database_image
 from tests.kit.simulation.cluster import CLUSTER_ID, SimReplica
 

@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+from dqlite_py.lib.seams import Worker
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.seams import Worker
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.simulation.loop import quick_jobs, run_virtual
 

@@ -11,13 +11,13 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from dqlite_py.api.routes import CallContext, MethodKind, Route, as_message_list
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import ServerConfig
-from dqlite_py.kv import range_pins
+from dqlite_py.etcd.kv import range_pins
+from dqlite_py.lib.config import ServerConfig
 from dqlite_py.replica.assembly import ReplicaSettings
+from dqlite_py.server.api.routes import CallContext, MethodKind, Route, as_message_list
 from dqlite_py.server.services import ServerServices
-from dqlite_py.sql.machine import SqlMachine
+from dqlite_py.sql.service.machine import SqlMachine
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 
 

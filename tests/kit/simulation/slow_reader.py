@@ -7,7 +7,7 @@ from threading import Event, Thread
 import apsw
 
 from dqlite_py.errors import ReadInterrupted
-from dqlite_py.sqlite.database import Database
+from dqlite_py.replica.sqlite.database import Database
 
 
 class SlowReader:

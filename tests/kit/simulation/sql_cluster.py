@@ -8,14 +8,14 @@ from collections.abc import Coroutine
 from dataclasses import replace
 from typing import Any
 
-from dqlite_py.auth.state import Caller
+from dqlite_py.etcd.auth.state import Caller
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.session.values import encode_parameters_into
-from dqlite_py.sql.keyspace import KeyspaceTables
-from dqlite_py.sql.machine import SqlMachine
-from dqlite_py.sql.service import SqlService
-from dqlite_py.user_sql.statements import Parameters
+from dqlite_py.sql.engine.statements import Parameters
+from dqlite_py.sql.service.keyspace import KeyspaceTables
+from dqlite_py.sql.service.machine import SqlMachine
+from dqlite_py.sql.service.service import SqlService
+from dqlite_py.sql.session.values import encode_parameters_into
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.switch_points import sleep
 

@@ -17,8 +17,8 @@ from unittest.mock import patch
 
 import apsw
 
-from dqlite_py.sqlite.database import Database
-from dqlite_py.system import disk as os_disk
+from dqlite_py.lib.system import disk as os_disk
+from dqlite_py.replica.sqlite.database import Database
 from dqlite_py.vfs.files import VirtualWalVFS
 from dqlite_py.vfs.wal import VirtualWal
 from dqlite_py.vfs.wal_index import WalIndex

@@ -7,14 +7,14 @@ import random
 from typing import TYPE_CHECKING, Any
 
 from dqlite_py.errors import Fatal, ServerStopped
-from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir, MemberIdentity
-from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.journal import manifest as manifests
+from dqlite_py.replica.journal.datadir import DataDir, MemberIdentity
+from dqlite_py.replica.journal.manifest import LogManifest
+from dqlite_py.replica.journal.raft_storage import RaftStorage
 from dqlite_py.replica.witness import Witness, WitnessLogLimits, WitnessSeams, WitnessSettings, open_witness_log
 from tests.kit.simulation.cluster import CLUSTER_ID, SECRET, SMALL_STORAGE, SimCluster
 from tests.kit.simulation.disk import PowerCut, SimulatedDisk

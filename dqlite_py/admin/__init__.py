@@ -1,0 +1,1 @@
+"""The procedures of an operator: installing, recovering, undoing, and moving data."""

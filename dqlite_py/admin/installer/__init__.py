@@ -1,0 +1,1 @@
+"""The installer of the systemd service. DESIGN.md describes it."""

@@ -1,0 +1,1 @@
+"""Turning backups into a database state, a new cluster or a rollback."""

@@ -1,0 +1,160 @@
+"""The interface between the gRPC server and the application: methods, statuses and limits."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum, StrEnum
+from typing import Any, Protocol
+
+from dqlite_py.lib.http.budget import RequestMemoryBudget
+
+# The function with which a streaming handler sends a message, an encoded message, or a list of
+# encoded messages. It waits while the send queue is full, so a slow client slows only its own
+# handler.
+SendResponse = Callable[[Any], Awaitable[None]]
+
+
+class Code(IntEnum):
+    """The gRPC status codes, with their numbers on the wire."""
+
+    OK = 0
+    CANCELLED = 1
+    UNKNOWN = 2
+    INVALID_ARGUMENT = 3
+    DEADLINE_EXCEEDED = 4
+    NOT_FOUND = 5
+    ALREADY_EXISTS = 6
+    PERMISSION_DENIED = 7
+    RESOURCE_EXHAUSTED = 8
+    FAILED_PRECONDITION = 9
+    ABORTED = 10
+    OUT_OF_RANGE = 11
+    UNIMPLEMENTED = 12
+    INTERNAL = 13
+    UNAVAILABLE = 14
+    DATA_LOSS = 15
+    UNAUTHENTICATED = 16
+
+
+REASON_TRAILER = b"dqlite-reason"
+
+
+class GrpcError(Exception):
+    """A gRPC status other than OK, with its ``code`` and its message in ``text``.
+
+    ``reason`` is a machine-readable name for the cause, or empty. It travels in a trailer of its own.
+    """
+
+    def __init__(self, code: Code, text: str, reason: str = "") -> None:
+        super().__init__(f"{code.name}: {text}")
+        self.code = code
+        self.text = text
+        self.reason = reason
+
+
+class MethodKind(StrEnum):
+    """Whether a gRPC method is unary, server-streaming or bidirectional."""
+
+    UNARY = "unary"
+    SERVER_STREAM = "server_stream"
+    BIDI = "bidi_stream"
+
+
+@dataclass(frozen=True, slots=True)
+class CallContext:
+    """Information about a gRPC call that its handler receives in addition to the request.
+
+    ``metadata`` has lower-case keys, and keeps the first value of a repeated key. A value is bytes
+    if its key ends in ``-bin`` or it is not UTF-8. The handler's task is cancelled when the client
+    cancels the call or its deadline passes.
+    """
+
+    metadata: Mapping[str, str | bytes] = field(default_factory=dict)
+    time_to_deadline_s: float | None = None  # time until the deadline, as of the call's arrival
+    certificate_name: str | None = None  # the common name in the client's verified certificate
+    client_address: str = ""
+    caller: Any = None  # the identity that the application has authenticated
+    accepts_lazy_message: bool = False  # a handler may return or send a ``LazilyEncodedMessage``
+    is_restricted: bool = False  # the authenticated caller is not an administrator
+    unsent_results: Any = None  # the application's account for the responses that a caller in this process retains
+    is_vouched_for: bool = False  # the application has verified a credential that is not in ``metadata``
+
+
+FastPathHandler = Callable[[bytes, CallContext], bytes | Awaitable[Any] | None]
+
+
+@dataclass(frozen=True, slots=True)
+class GrpcMethod:
+    """A gRPC method with its handler, whose signature depends on ``kind``.
+
+    - Unary: ``(request, CallContext) -> response``.
+    - Server streaming: ``(request, SendResponse, CallContext)``.
+    - Bidirectional: ``(AsyncIterator of requests, SendResponse, CallContext)``.
+
+    A unary handler may be a plain function that raises or returns a ``Promise``; it then needs no
+    task. ``decode`` parses a request and raises if it is malformed. A response is bytes or has
+    ``SerializeToString``.
+    """
+
+    path: str  # "/package.Service/Method"
+    kind: MethodKind
+    decode: Callable[[bytes], Any]
+    handler: Callable[..., Awaitable[Any]]
+    waits_for_first_request: bool = False  # the bidi handler is idle until then
+    # Only for unary methods without side effects. It returns the encoded response, an awaitable of
+    # it, or None to fall back to ``handler``.
+    fast_path: FastPathHandler | None = None
+    # If set, a unary call with a deadline can fail with this status before its handler runs; see ``shedding``.
+    overload_error: GrpcError | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class GrpcLimits:
+    """Limits of gRPC calls. The limits of a connection are in ``H2Limits``."""
+
+    # For requests; responses are unlimited (etcd's defaults).
+    max_message_bytes: int = 2 * 1024 * 1024
+    stream_queue_bytes: int = 64 * 1024  # of queued responses, beyond which the handler waits
+    max_incomplete_request_bytes: int = 192 * 1024 * 1024  # across all connections
+
+
+class CallObserver(Protocol):
+    """The application's hooks into gRPC calls: counters and error mapping. No method may raise."""
+
+    # All three counters are keyed by method path, and have an entry for every method.
+    calls_started: dict[str, int]
+    messages_received: dict[str, int]  # of streaming requests
+    messages_sent: dict[str, int]  # of streaming responses
+    shutdown_error: GrpcError  # the status of calls that a shutdown interrupts
+
+    def to_grpc_error(self, path: str, error: Exception) -> GrpcError:
+        """Return the gRPC status for an exception that the handler of ``path`` raised."""
+
+    def on_call_finished(self, path: str, code: Code, taken_s: float, client: str, /) -> None:
+        """Record a finished call with its status, its duration and the client's address."""
+
+
+@dataclass(slots=True)
+class Backlog:
+    """The number of open calls that may be shed, on all connections of a server."""
+
+    open_calls: int = 0
+    # Whether something other than the load, such as a disk, may have delayed calls within that many seconds.
+    has_stalled_within: Callable[[float], bool] = lambda _seconds: True
+
+
+@dataclass(frozen=True, slots=True)
+class GrpcService:
+    """The gRPC methods of a server by path, and the state that all their calls share."""
+
+    methods: Mapping[bytes, GrpcMethod]
+    observer: CallObserver
+    limits: GrpcLimits
+    budget: RequestMemoryBudget
+    backlog: Backlog = field(default_factory=Backlog)
+
+
+def as_message_list(sent: Any) -> list[Any]:
+    """Return what a streaming handler sent, one message or a list of them, as a list."""
+    return sent if type(sent) is list else [sent]

@@ -1,8 +1,0 @@
-// Building this package compiles the dependencies that the tests in tests/libsql_clients share.
-package app
-
-import (
-	_ "github.com/tursodatabase/libsql-client-go/libsql"
-	_ "gorm.io/driver/sqlite"
-	_ "gorm.io/gorm"
-)

@@ -1,2 +1,0 @@
-// Building this compiles the dependencies that the tests in tests/libsql_clients share.
-fn main() {}

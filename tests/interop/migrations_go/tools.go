@@ -1,9 +1,0 @@
-// Building this package compiles the dependencies of the GORM program that tests/migrations generates.
-package app
-
-import (
-	_ "github.com/tursodatabase/libsql-client-go/libsql"
-	_ "gorm.io/driver/sqlite"
-	_ "gorm.io/gorm"
-	_ "modernc.org/sqlite"
-)

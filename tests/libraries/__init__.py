@@ -1,1 +1,0 @@
-"""SQLite libraries, used as their manuals describe, on a cluster whose leader is killed."""
