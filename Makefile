@@ -239,13 +239,13 @@ profile: $(BENCH)
 MACHINE ?= $(shell uname -m)
 
 dist: $(RUNTIME)
-	sh onefile/build.sh $(BIN)/python $(MACHINE) dist
+	sh deploy/onefile/build.sh $(BIN)/python $(MACHINE) dist
 
 packages: $(RUNTIME)
 	rm -rf build/packages
-	sh onefile/runtime.sh $(BIN)/python $(MACHINE) build/packages/tree
+	sh deploy/onefile/runtime.sh $(BIN)/python $(MACHINE) build/packages/tree
 	sh deploy/wheel.sh $(BIN)/python build/packages
-	sh onefile/program.sh $(BIN)/python build/packages/*.whl build/packages/tree
+	sh deploy/onefile/program.sh $(BIN)/python build/packages/*.whl build/packages/tree
 	sh deploy/packages/build.sh $(BIN)/python build/packages/tree dist deb rpm
 
 MACHINES ?= x86_64 aarch64 armv7l

@@ -50,9 +50,9 @@ bill_of_materials "oci-archive:$built/dqlite-py-$version-$image.tar" "$image"
 for machine in "$@"; do
     echo "Building the single file and the packages for $machine" >&2
     tree=$scratch/tree
-    sh onefile/runtime.sh "$python" "$machine" "$tree"
-    sh onefile/program.sh "$python" "$built"/*.whl "$tree"
-    sh onefile/pack.sh "$tree" "$built" >/dev/null
+    sh deploy/onefile/runtime.sh "$python" "$machine" "$tree"
+    sh deploy/onefile/program.sh "$python" "$built"/*.whl "$tree"
+    sh deploy/onefile/pack.sh "$tree" "$built" >/dev/null
     sh deploy/packages/build.sh "$python" "$tree" "$built" deb rpm
     mv "$tree/debian"/* "$tree" # syft looks for them at the root
     bill_of_materials "dir:$tree" "$(cat "$tree/lib/machine")"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Write the packages of a TREE that onefile/program.sh completed into FOLDER. Each FORMAT is deb or
+# Write the packages of a TREE that deploy/onefile/program.sh completed into FOLDER. Each FORMAT is deb or
 # rpm. Usage, from the root of a checkout: `sh deploy/packages/build.sh PYTHON TREE FOLDER FORMAT...`.
 # PYTHON must have the program's dependencies, because it generates the man pages.
 set -eu

@@ -9,7 +9,7 @@ import pytest
 from harness import REPOSITORY
 from tests.docs.pages import anchors
 
-SHIPPED = ("dqlite_py", "deploy", "install.sh", "onefile")
+SHIPPED = ("dqlite_py", "deploy", "install.sh")
 PAGE_NAME = r"docs/[a-z0-9/-]+\.md(#[a-z0-9-]+)?"
 # The sections that messages name in words.
 TITLES = [

@@ -105,7 +105,6 @@ TESTS_BY_TOP_LEVEL: Final[Mapping[str, str]] = {
     "install.sh": "admin/installer scenarios/sites",
     "jepsen": "tools/jepsen",
     "mkdocs.yml": "docs",
-    "onefile": "admin/installer",
     "proto": "server/api",
     "pyproject.toml": "test_public_package.py",
 }

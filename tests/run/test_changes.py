@@ -16,7 +16,7 @@ from tests.run.__main__ import files_below, main
 from tests.run.events import Event
 
 ROOT = Path(__file__).resolve().parents[2]
-PRODUCT = ("dqlite_py", "deploy", "onefile", "proto")
+PRODUCT = ("dqlite_py", "deploy", "proto")
 
 
 def selected(*changed):

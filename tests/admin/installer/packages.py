@@ -51,13 +51,13 @@ def package_of_checkout(kind: Format, version: str = "", architecture: str = HOS
         def make(folder: Path) -> None:
             tree = Path(scratch, "tree")
             shutil.copytree(runtime, tree, symlinks=True)
-            _run_script("onefile/program.sh", sys.executable, wheel, tree)
+            _run_script("deploy/onefile/program.sh", sys.executable, wheel, tree)
             if version:
                 (metadata,) = tree.glob("lib/python3/dist-packages/dqlite_py-*.dist-info")
                 metadata.rename(metadata.with_name(f"dqlite_py-{version}.dist-info"))
             _run_script("deploy/packages/build.sh", sys.executable, tree, folder, kind)
 
-        sources = [wheel, REPOSITORY / "onefile/program.sh", *(REPOSITORY / "deploy/packages").rglob("*.*")]
+        sources = [wheel, REPOSITORY / "deploy/onefile/program.sh", *(REPOSITORY / "deploy/packages").rglob("*.*")]
         sources += (REPOSITORY / "docs").glob("*.md")
         folder = cached_directory(f"package-{kind}-{digest_of_files(sources, f'{runtime} {version}')}", make)
     folder.touch()
@@ -79,7 +79,8 @@ def deb_of_release(commit: str, architecture: str = HOST) -> Path:
             subprocess.run(["tar", "-xf", archive], cwd=scratch, check=True)
             wheel = wheel_of_checkout(build_tools(), Path(scratch), source)
             shutil.copytree(runtime, tree, symlinks=True)
-            _run_script("onefile/program.sh", sys.executable, wheel, tree, checkout=source)
+            (script,) = source.glob("**/onefile/program.sh")  # its directory depends on the release
+            _run_script(script, sys.executable, wheel, tree, checkout=source)
             _run_script("deploy/packages/build.sh", sys.executable, tree, folder, "deb", checkout=source)
 
     (package,) = cached_directory(f"released-deb-{commit}-{runtime.parent.name}", make).iterdir()
@@ -100,11 +101,11 @@ def install_deb(machine: SystemdMachine, package: Path) -> None:
 
 def _runtime(architecture: str) -> Path:
     """Return the tree with Python and the dependencies."""
-    sources = [REPOSITORY / "onefile" / name for name in ("runtime.sh", "python.sh", "dqlite-py.sh")]
+    sources = [REPOSITORY / "deploy/onefile" / name for name in ("runtime.sh", "python.sh", "dqlite-py.sh")]
     sources += (REPOSITORY / "dqlite_py/requirements").glob("*.txt")
 
     def make(folder: Path) -> None:
-        _run_script("onefile/runtime.sh", sys.executable, architecture, folder / "tree")
+        _run_script("deploy/onefile/runtime.sh", sys.executable, architecture, folder / "tree")
 
     return cached_directory(f"runtime-{architecture}-{digest_of_files(sources, sys.version)}", make) / "tree"
 

@@ -53,7 +53,7 @@ def rpm(tmp_path: Path) -> Words:
 
 @pytest.fixture
 def single_file(tree: Path, tmp_path: Path) -> Words:
-    run("sh", "onefile/pack.sh", tree, tmp_path)
+    run("sh", "deploy/onefile/pack.sh", tree, tmp_path)
     return [sys.executable, "-I", PROBE, *tmp_path.glob("dqlite-py-*")]
 
 
@@ -92,7 +92,7 @@ def test_the_packages_are_not_built_without_the_security_archive(tmp_path: Path)
         closed.bind(("127.0.0.1", 0))
         mirror = f"http://127.0.0.1:{closed.getsockname()[1]}"
         environment = os.environ | {"DEBIAN_SECURITY_MIRROR": mirror, "APT_CONFIG": str(tmp_path / "apt.conf")}
-        words = ["sh", "onefile/runtime.sh", sys.executable, "x86_64", str(tmp_path / "tree")]
+        words = ["sh", "deploy/onefile/runtime.sh", sys.executable, "x86_64", str(tmp_path / "tree")]
         done = subprocess.run(words, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "DEBIAN_SECURITY_MIRROR" in done.stderr

@@ -70,10 +70,10 @@ def command(*words: str, **variables: str) -> list[str]:
         ".ci/tools",
         "deploy/wheel.sh",
         "install.sh",
-        "onefile/build.sh",
-        "onefile/dqlite-py.sh",
-        "onefile/python.sh",
-        "onefile/start.sh",
+        "deploy/onefile/build.sh",
+        "deploy/onefile/dqlite-py.sh",
+        "deploy/onefile/python.sh",
+        "deploy/onefile/start.sh",
     ],
 )
 def test_shellcheck_finds_no_fault(script: str) -> None:
@@ -96,7 +96,7 @@ def test_the_single_file_build_announces_each_step(tmp_path: Path) -> None:
     require_program("dpkg-deb", "dpkg")
     requires(Requirement("single-file-build", why_no_single_file_build))
     done = subprocess.run(
-        ["sh", "onefile/build.sh", DEBIAN_PYTHON, "x86_64", str(tmp_path)],
+        ["sh", "deploy/onefile/build.sh", DEBIAN_PYTHON, "x86_64", str(tmp_path)],
         cwd=REPOSITORY,
         env=os.environ | {"DEBIAN_MIRROR": "file:/nowhere"},  # fails at once
         capture_output=True,

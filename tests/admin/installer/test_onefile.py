@@ -64,7 +64,7 @@ def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     require_program("apt-get", "apt")  # the build downloads Debian's Python with it
     folder = tmp_path_factory.mktemp("onefile")
     subprocess.run(
-        ["sh", "onefile/build.sh", sys.executable, machine, str(folder)],
+        ["sh", "deploy/onefile/build.sh", sys.executable, machine, str(folder)],
         cwd=REPOSITORY,
         check=True,
         timeout=BUILD_TIMEOUT_S,

@@ -54,7 +54,7 @@ def test_the_workflow_builds_only_the_version_that_the_tag_names(tag: str, exit_
 
 def test_shellcheck_accepts_the_build_scripts() -> None:
     shellcheck = require_program("shellcheck", "shellcheck", also_in=[TOOLS])
-    scripts = [*REPOSITORY.glob("onefile/*.sh"), *REPOSITORY.glob("deploy/**/*.sh")]
+    scripts = sorted(REPOSITORY.glob("deploy/**/*.sh"))
     done = subprocess.run([shellcheck, *scripts], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "")
 

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Write FOLDER/dqlite-py-MACHINE, the single file with the TREE that program.sh completed.
-# Usage: `sh onefile/pack.sh TREE FOLDER`.
+# Usage: `sh deploy/onefile/pack.sh TREE FOLDER`.
 set -eu
 root=$1 folder=$2
 here=$(dirname "$0")

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Create the directory TREE with a Python and the program's dependencies for MACHINE. program.sh adds
-# the program. Usage, from the root of a checkout: `sh onefile/runtime.sh PYTHON MACHINE TREE`.
+# the program. Usage, from the root of a checkout: `sh deploy/onefile/runtime.sh PYTHON MACHINE TREE`.
 # No target binary runs during the build, so any architecture can build for any other.
 set -eu
 umask 022 # every user must be able to run the program

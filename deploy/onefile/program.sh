@@ -1,6 +1,6 @@
 #!/bin/sh
 # Install WHEEL into a TREE that runtime.sh created with the same PYTHON.
-# Usage: `sh onefile/program.sh PYTHON WHEEL TREE`.
+# Usage: `sh deploy/onefile/program.sh PYTHON WHEEL TREE`.
 set -eu
 umask 022 # every user must be able to run the program
 python=$1 wheel=$2 root=$3
