@@ -33,7 +33,7 @@ FIXED_SET: Final = """
 """
 """Directories and files of tests/ that stand for each subject which has slow files."""
 
-WITHOUT_ONE_SUBJECT: Final = (".ci/", "Makefile", "harness/", "pyproject.toml")
+WITHOUT_ONE_SUBJECT: Final = (".ci/", "Makefile", "harness/", "pyproject.toml", "tests/suites.mk")
 """A change to these files can affect any test, so it adds ``FIXED_SET``."""
 
 

@@ -105,6 +105,7 @@ def test_the_fixed_set_has_extended_tests_of_every_directory():
         (["tests/admin/installer/test_sandbox.py"], True, {"install"}),
         (["LICENSE"], True, set()),
         (["Makefile"], True, {"raft", "upgrade"}),
+        (["tests/suites.mk"], True, {"raft", "upgrade"}),
         ([], False, {"raft", "upgrade"}),
         (["install.sh"], False, {"raft", "upgrade", "install"}),
     ],

@@ -45,7 +45,8 @@ def words_of(check):
     if check.command[0] != "make":
         return check.command
     _, target, *assignments = check.command
-    (recipe,) = re.findall(rf"^{target}:.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    rules = (ROOT / "Makefile").read_text() + (ROOT / "tests/suites.mk").read_text()
+    (recipe,) = re.findall(rf"^{target}:.*\n((?:\t.*\n)+)", rules, re.MULTILINE)
     for name, value in (assignment.split("=", 1) for assignment in assignments):
         recipe = recipe.replace(f"$({name})", value)
     return recipe.split()
