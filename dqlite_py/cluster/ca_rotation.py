@@ -200,7 +200,7 @@ class CaRotation:
         if not all(directory.is_issued_by(name, new) for name in own):
             raise _step_missing_error("this machine does not use the new CA", REISSUE_STEP, "this machine")
         if len(directory.trusted_cas()) > 1:
-            if self._witness:  # earlier releases gave a witness these files
+            if self._witness:  # a witness's directory may still have these files
                 directory.remove(*CA_KEY_FILES, f"{CLIENT_PAIR}.crt", f"{CLIENT_PAIR}.key")
             directory.drop_old_ca()
         return members

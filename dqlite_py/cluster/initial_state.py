@@ -1,6 +1,6 @@
 """The initial state of a new member, and the small bootstrap files in its data directory.
 
-The files are stored next to the identity, each with a checksum. Earlier releases ignore them.
+The files are stored next to the identity, each with a checksum.
 
 - `mark.json` holds a random disk id. A server without data writes it before it contacts the other
   listed servers, so that they can distinguish its disk from a replacement.

@@ -27,7 +27,7 @@ class Branch(NamedTuple):
     """The point at which a reset or a rollback left a cluster."""
 
     cluster_id: int
-    member_id: int = 0  # the member on which the command ran; 0 if an older release did not record it
+    member_id: int = 0  # the member on which the command ran; 0 if the record lacks this field
     term: int = 0  # of the last entry in that member's log
     log_index: int = 0
     is_chosen: bool = False  # the operator named this cluster with --replace

@@ -203,9 +203,9 @@ def finish_interrupted_reset(datadir: DataDir, disk: Disk) -> bool:
 
     Returns whether a reset was pending. Blocks.
 
-    The new cluster id is stored before the log is changed. This protects against an older release
-    that opens a half-finished reset. No other member shares the new id, so that release just waits
-    for a quorum.
+    The new cluster id is stored before the log is changed. This protects against a server
+    that opens a half-finished reset without completing it. No other member shares the new id, so
+    that server just waits for a quorum.
     """
     cluster_id, former, done = _load_reset_record(datadir)
     if done:

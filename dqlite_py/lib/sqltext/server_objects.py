@@ -20,6 +20,6 @@ def is_reserved_name(name: str) -> bool:
 def is_server_object(name: str) -> bool:
     """Return whether a name is that of one of the server's tables, indexes or triggers.
 
-    An earlier release may have let a user create an object with another reserved name.
+    A stored schema may have a user's object with another reserved name.
     """
     return SERVER_OBJECT_NAME.fullmatch(name) is not None

@@ -64,7 +64,7 @@ def apply_member_change(catalog: Catalog, change: ConfChange, context: MemberCha
         known = catalog.member(change.node_id)
         if known is None:
             return catalog
-        # An update never changes these fields, and entries that older releases logged omit them.
+        # An update never changes these fields, and a logged entry may omit them.
         member = replace(
             member,
             stays_learner=known.stays_learner,

@@ -1,7 +1,7 @@
 """The scrubber, which periodically verifies every page of every database file.
 
 It finds damage in rarely read pages while other members still have an intact copy. Its first pass
-also computes the missing checksums of files that an older release wrote.
+also computes the checksums of database files that have none.
 """
 
 from __future__ import annotations

@@ -21,13 +21,13 @@ from dqlite_py.replica.contract import Member
 
 PRIMARY_DATABASE = "etcd"  # holds etcd's keyspace and exists in every cluster
 _VERSION = 1
-_WITNESS_VERSION = 2  # used if there is a witness, so that older releases refuse the catalog
-# Values of a member's learner flag. Older releases treat any true value as "learner", so they can
-# still read entries, manifests and snapshots that contain these.
+_WITNESS_VERSION = 2  # used if there is a witness, so that a reader without witnesses refuses the catalog
+# Values of a member's learner flag. Every true value stands for a learner, in entries, manifests
+# and snapshots alike.
 _STAYS_LEARNER = 2
 _SELF_JOINED = 3
 _LEAVING = 4
-# Older releases refuse a catalog with additional fields, but they preserve any number in the list
+# The format allows no additional fields, but every reader preserves any number in the list
 # of removed members. Newer fields are therefore stored in that list as negative numbers, which
 # match no member id. Each number holds half of a 64-bit field and a tag, so their order does not
 # matter.
@@ -204,7 +204,7 @@ def decode(data: bytes, path: str = "catalogue") -> Catalog:
         raise NewerFormat(path=path, found=version, supported=_WITNESS_VERSION)
     cluster_id, members, databases, removed = rest
     fields = _unpack_extensions(removed)
-    # A reset by an older release changes the cluster id but keeps the former cluster's lineage.
+    # A stored catalog may have the lineage of the cluster before a reset, which does not count.
     has_lineage = fields.get(_LINEAGE_OF) == cluster_id
     has_stamps = _LAST_STAMP in fields
     return Catalog(

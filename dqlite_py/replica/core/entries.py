@@ -176,10 +176,7 @@ def encode_quota(database: int, quota_bytes: int) -> bytes:
 
 
 def with_stamp(data: bytes, unix_us: int, is_reliable: bool, is_stepped: bool) -> bytes:
-    """Prepend a commit timestamp to the data of a log entry, which must be non-empty and have no timestamp yet.
-
-    Older releases refuse an entry with a timestamp.
-    """
+    """Prepend a commit timestamp to the data of a log entry, which must be non-empty and have no timestamp yet."""
     flags = is_reliable * _RELIABLE | is_stepped * _STEPPED
     return _STAMP_HEAD.pack(_STAMPED, flags, unix_us) + data
 

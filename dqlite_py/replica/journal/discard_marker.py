@@ -1,7 +1,7 @@
 """The marker of a generation whose outdated database files a member has given up to make room for a snapshot.
 
 The marker counts only while the primary database has no base file. Deleting that file is thus the
-atomic step, and it also makes a release that does not know the marker refuse the directory.
+atomic step. Without the marker, a directory that lacks that file is refused.
 """
 
 from __future__ import annotations

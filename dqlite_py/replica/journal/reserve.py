@@ -5,8 +5,7 @@ by a small step and the write is retried immediately, so another program that ta
 gets little of it. Slots are small preallocated files. When the ballast is used up, a slot is
 renamed and overwritten in place to become a state file, which needs no free space at all.
 
-All of these files are in the log directory and end in ``.tmp``. They contain no data, and older
-versions delete them at startup.
+All of these files are in the log directory and end in ``.tmp``. They contain no data.
 """
 
 from __future__ import annotations

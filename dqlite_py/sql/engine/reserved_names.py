@@ -36,7 +36,7 @@ class ReservedNames:
         """Read the schema that ``connection`` sees, or stand for an empty one. The authorizer must be disabled."""
         self._server_objects: Counter[str] = Counter()
         self._root_pages: set[int] = set()  # of the server's tables and indexes
-        # Descriptions of the users' objects. Only an earlier release can have accepted them.
+        # Descriptions of the users' objects. A stored schema may have some, but new ones are refused.
         self.misuses: Counter[str] = Counter()
         rows: Any = () if connection is None else connection.execute(_MENTIONS.format(schema_source(connection)))
         for *texts, root_page in rows:

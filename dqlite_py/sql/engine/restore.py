@@ -310,7 +310,7 @@ def _require_small_schema(size_bytes: int) -> None:
 def _require_no_new_reserved_names(target: Connection, session: Connection) -> None:
     """Raise StatementError if the file uses a reserved name, unless the live database does so too.
 
-    A database to which an earlier release has added such an object can therefore be restored from its backups.
+    A database that already has such an object can therefore be restored from its backups.
     """
     with as_restore_errors():
         misuses = ReservedNames(target).misuses

@@ -415,7 +415,7 @@ class StatementRunner:
             self._authorizer.set_schema_trust(is_trusted)
         if is_too_deep(sql):
             raise self._error(apsw.SQLITE_TOOBIG, _STATEMENT_TOO_DEEP)
-        # Only an earlier release can have created tables or views that are nested this deeply.
+        # A stored schema may have tables or views that are nested more deeply than new ones can be.
         too_deep = self._authorizer.limits.too_deep_objects
         if too_deep and analyze(sql).first_word != "DROP" and mentions_any_name(sql, too_deep):
             raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)

@@ -1,7 +1,7 @@
 """The change feed of a database: every committed transaction, exactly once and in order.
 
 The leader records changes in the change log, a hidden table of that database
-(``user_sql/change_log``). Every member therefore has the changes as soon as it has the rows, and
+(``sql/engine/change_log``). Every member therefore has the changes as soon as it has the rows, and
 a client can resume on any member from the last position that it received. Nothing is buffered for a
 client: the next chunk is read only after the previous one was sent.
 

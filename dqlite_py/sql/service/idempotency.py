@@ -141,7 +141,7 @@ def find_record(
         if user and name and user != name:
             raise InvalidKey
         if stored_key < key:
-            # An earlier release may have added this row after a higher one, which has expired.
+            # This row may have been added without an owner, after a higher one, which has expired.
             if name is None and index_of(int(version)) < _load_table(session).min_valid_index:
                 raise KeyForgotten
             return None
@@ -168,7 +168,7 @@ def _lookup(session: SqliteConnection, key: str, *, sequenced: bool) -> list[Any
     query = (_NEWEST_OF_CLIENT, idempotency_table.client_key_range(key)) if sequenced else (_RECORD, (key,))
     try:
         return list(session.execute(*query))
-    except MissingTableError:  # the table is missing or has an earlier release's schema
+    except MissingTableError:  # the table is missing or lacks the column `owner`
         return list(session.execute(*query)) if migrate_table(session) else None
 
 
@@ -207,7 +207,7 @@ def _write_records(table: IdempotencyTable, rows: Iterable[RecordRow]) -> None:
 
 
 def migrate_table(session: SqliteConnection) -> bool:
-    """Upgrade the idempotency table if an earlier release has written to it.
+    """Upgrade the idempotency table if it lacks the column ``owner``, or its counters are stale.
 
     Return whether the table exists.
     """

@@ -1,7 +1,7 @@
 """The hidden table of idempotency records: its schema, its size limits, and eviction.
 
-Servers of earlier releases read and write the same table. It therefore keeps their columns, and a
-trigger enforces the newer rules on their writes. The size counters are stored in a special row of
+The table extends a plain form, which has no column ``owner``. It keeps that form's columns, and a
+trigger enforces the newer rules on plain writes. The size counters are stored in a special row of
 the table, so they are rolled back, replicated and restored together with the records. See
 "Idempotency keys" in DESIGN.md.
 """
@@ -39,9 +39,9 @@ _POINTER_BYTES: Final = 5  # for each page; see "Pointer Map Pages" in the SQLit
 _SEQUENCED: Final = re.compile(r"[^:]*:seq:")
 
 # Two rows are not records. The row "floor" holds the minimum valid index for all keys in its column
-# `entry`, because earlier releases take the lowest entry as that minimum. The row "state" has an
-# entry that those releases never expire. Its column sha256 holds the highest minimum of any pool,
-# for the trigger, and its owner is NULL after an earlier release has written.
+# `entry`, because the plain form takes the lowest entry as that minimum. The row "state" has an
+# entry that the plain form never expires. Its column sha256 holds the highest minimum of any pool,
+# for the trigger, and its owner is NULL after a write in the plain form.
 _SCHEMA: Final = """
     CREATE TABLE IF NOT EXISTS _dqlite_requests(key TEXT PRIMARY KEY, entry INTEGER NOT NULL,
         sha256 BLOB NOT NULL, response BLOB NOT NULL, owner TEXT) WITHOUT ROWID;
@@ -133,7 +133,7 @@ class IdempotencyRecord(NamedTuple):
         user.
 
         The record for the commit of an interactive transaction counts toward no pool, so it is
-        never evicted. Without that record, a leader of an earlier release would report the
+        never evicted. Without that record, a lookup in the plain form would report the
         transaction as not committed. The number of such records is still bounded: they expire with
         age, and each log entry adds at most one.
         """
@@ -184,11 +184,11 @@ class IdempotencyTable:
         """Load the idempotency table's saved size counters, without writing to the database.
 
         Return a pair: the table object, and whether the counters are up to date. They are not if
-        the table is missing or an earlier release has written to it.
+        the table is missing or was last written in the plain form.
         """
         try:
             rows = session.execute(_STATE).fetchall()
-        except MissingTableError:  # the table is missing or has an earlier release's schema
+        except MissingTableError:  # the table is missing or lacks the column `owner`
             rows = []
         if not rows:
             return cls(session), False
@@ -202,7 +202,7 @@ class IdempotencyTable:
     def load(cls, session: SqliteConnection, retained_entries: int) -> IdempotencyTable:
         """Load the idempotency table's size counters.
 
-        First create the table, or upgrade it from an earlier release, if needed.
+        First create the table, or upgrade it from the plain form, if needed.
         """
         table, is_current = cls.load_read_only(session)
         if not is_current:
@@ -221,7 +221,7 @@ class IdempotencyTable:
     def _recount(self, retained_entries: int) -> None:
         query = "SELECT min(entry), max(entry) FROM _dqlite_requests WHERE key <> 'state'"
         ((oldest, newest),) = self.session.execute(query).fetchall()
-        # An earlier release expires records without saving a floor. It deletes the row "floor"
+        # Expiry in the plain form saves no floor. It deletes the row "floor"
         # with them, and retains a record that is as old.
         markers = "SELECT count(*) FROM _dqlite_requests WHERE key IN ('floor', 'state')"
         has_lost_floor = self._query_int(markers) == 1
@@ -411,7 +411,7 @@ class IdempotencyTable:
         number.
 
         If so, ``record`` must not be evicted, because the older record would then pass for the
-        client's latest request. Only earlier releases leave several records per client, and those
+        client's latest request. Only writes in the plain form leave several records per client, and those
         expire oldest first.
         """
         if not (name.sequenced and name.content == "records"):

@@ -146,7 +146,7 @@ class SqlMachine:
         ``newest`` is the SQLite version of the leader that wrote the database's last log entry. SQL
         indexes are rebuilt if a different SQLite version may have built them.
 
-        An empty ``newest`` means that the entry may come from an old release, which records neither
+        An empty ``newest`` means that the entry has no metadata, so its leader may have recorded neither
         its SQLite version nor changes for change feeds. The change log behind those feeds may then
         be incomplete, so it is reset.
         """
