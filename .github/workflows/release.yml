@@ -1,6 +1,6 @@
 # Pushing the tag vX.Y.Z builds that release and attaches its files to a draft, which a maintainer
 # then publishes. A manual run builds and tests the same files, but creates no draft. The workflow
-# runs only a smoke test: CONTRIBUTING.md lists the checks that precede the tag.
+# runs only a smoke test: deploy/README.md lists the checks that precede the tag.
 name: release
 
 on:
