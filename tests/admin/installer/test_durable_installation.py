@@ -23,7 +23,7 @@ pytestmark = [
 ]
 
 K3S_INSTALLER = f"""\
-install /srv/dqlite_py/tests/install/k3s_stand_in.sh /usr/local/bin/k3s
+install /srv/dqlite_py/tests/admin/installer/k3s_stand_in.sh /usr/local/bin/k3s
 cat >/{UNITS}/k3s.service <<END
 [Service]
 Type=notify

@@ -26,7 +26,7 @@ LARGE_KEY, LARGE_BYTES = "/registry/example.test/reports/nightly", 1_900_000
 # Without the drop-in, k3s uses its own SQLite, which the stand-in's mode for agents imitates.
 K3S = f"""#!/bin/sh
 [ "$1" != server ] || [ -e {DROP_IN} ] || set -- agent
-K3S_TOKEN=secret exec sh /srv/dqlite_py/tests/install/k3s_stand_in.sh "$@"
+K3S_TOKEN=secret exec sh /srv/dqlite_py/tests/admin/installer/k3s_stand_in.sh "$@"
 """
 
 
