@@ -42,7 +42,7 @@ class LaterWrites:
     async def are_reads_current(self, name: str, reads: Iterable[pb.Read], index: int) -> bool:
         """Return whether the leader confirms that no entry up to ``index`` has written the tables of ``reads``.
 
-        The result is False if the leader does not respond, or is of a release that lacks this call.
+        The result is False if the leader does not respond.
         """
         payload = pb.ExecuteRequest(database=name, reads=reads, expected_version=version_at(index)).SerializeToString()
         if not (leader_id := self._replica.leader_id):
