@@ -14,7 +14,8 @@ URL = f"http://127.0.0.1:{PORT}"
 CLOSED_URL = f"http://127.0.0.1:{PORT + 1}"
 CREDENTIALS = "AWS_ACCESS_KEY_ID=key AWS_SECRET_ACCESS_KEY=secret"
 START = (
-    "systemd-run --quiet --unit=bucket /usr/local/bin/python3 -I /srv/dqlite_py/tests/admin/installer/small_bucket.py && "
+    "systemd-run --quiet --unit=bucket /usr/local/bin/python3 -I "
+    "/srv/dqlite_py/tests/admin/installer/small_bucket.py && "
     f"curl -sS --retry 60 --retry-delay 1 --retry-connrefused -o /dev/null {URL}"
 )
 _objects: dict[str, bytes] = {}
