@@ -1,4 +1,4 @@
-"""The README and the operator's five pages stay short, and tests run the commands of those pages."""
+"""The documents stay short, and tests run the commands of the operator's five pages."""
 
 from __future__ import annotations
 
@@ -17,6 +17,18 @@ MAX_WORDS_BY_PAGE = {
     "backup.md": 900,
     "disaster-recovery.md": 1100,
 }
+MAX_WORDS_BY_PATTERN = {
+    "docs/*.md": 85_500,
+    "dqlite_py/**/DESIGN.md": 47_500,
+    "CONTRIBUTING.md": 1130,
+}
+
+
+@pytest.mark.parametrize("pattern", MAX_WORDS_BY_PATTERN)
+def test_a_group_of_documents_stays_within_its_budget(pattern: str) -> None:
+    """Before you raise a budget, delete what another page or a docstring already says."""
+    words = sum(len(file.read_text().split()) for file in REPOSITORY.glob(pattern))
+    assert 0 < words <= MAX_WORDS_BY_PATTERN[pattern]
 
 
 @pytest.mark.parametrize("name", MAX_WORDS_BY_PAGE)
