@@ -2,8 +2,8 @@
 
 The sender sends the digests of a range of pages. The receiver reports which of them match its own
 file, and copies those pages locally. Concurrent writes to that file are harmless, because each page
-is compared by its content and the finished file is verified by its SHA-256. A receiver that does
-not support the call, or lacks the database, is sent every page.
+is compared by its content and the finished file is verified by its SHA-256. A receiver that lacks
+the database is sent every page.
 """
 
 from __future__ import annotations
