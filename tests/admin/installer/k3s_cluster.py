@@ -187,6 +187,19 @@ def install_package(cluster: Cluster, package: Path) -> None:
             wait_for_writes(writers)
 
 
+def replace_files_of_running_members(cluster: Cluster, package: Path) -> None:
+    """Install a package whose restarts the policy forbids. The old members must serve k3s, also after it restarts."""
+    paths = [copy_package(machine, package) for machine in cluster.machines]
+    with uninterrupted(cluster) as writers:
+        for machine, path in zip(cluster.machines, paths, strict=True):
+            machine.check_output("echo 'exit 101' >/usr/sbin/policy-rc.d && chmod +x /usr/sbin/policy-rc.d")
+            machine.check_output(f"dpkg --install {path} && rm /usr/sbin/policy-rc.d")
+            wait_for_writes(writers)
+    for machine in cluster.machines:
+        machine.check_output("systemctl restart k3s")
+        wait_for_k3s(machine)
+
+
 def _check_before_next_machine(machine: SystemdMachine, expected: Sequence[str]) -> None:
     """Repeat the manual's check until its findings begin with the expected texts, and print any others."""
     (block,) = code_blocks(UPGRADE_PAGE, "2. Check before the next machine")
