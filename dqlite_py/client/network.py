@@ -17,9 +17,7 @@ def open_session(settings: Settings, dial: Callable[[str], Transport] | None = N
     ``dial`` replaces the function that creates the transport for a server's address. Raises
     InterfaceError if a TLS file of the settings cannot be read.
     """
-    if dial is not None:
-        return Session(settings, FailoverClient(settings, dial))
-    servers = _blocking_client(settings)
+    servers = _blocking_client(settings) if dial is None else FailoverClient(settings, dial)
     return Session(settings, servers, Policy(heartbeat_client=servers.clone))
 
 

@@ -33,8 +33,9 @@ BlockingClientFactory = Callable[[], FailoverClient]
 
 
 class _Watched(NamedTuple):
-    transaction: ref[ClientTransaction]  # a program that drops its connection ends its transaction
-    new_client: BlockingClientFactory
+    # The references are weak, so that a program that drops its connection ends its transaction and closes its sockets.
+    transaction: ref[ClientTransaction]
+    new_client: ref[BlockingClientFactory]
     first_due_s: float
 
     def request(self) -> sql_pb2.KeepAliveRequest | None:
@@ -43,6 +44,10 @@ class _Watched(NamedTuple):
             return None
         begin = transaction.begin
         return sql_pb2.KeepAliveRequest(database=begin.database, idempotency_key=begin.idempotency_key)
+
+    def connect(self) -> FailoverClient | None:
+        """Return a client for the heartbeats, or None if the program has dropped its connection."""
+        return None if (new_client := self.new_client()) is None else new_client().clone(_CALL_TIMEOUT_S)
 
 
 class Heartbeats:
@@ -71,8 +76,8 @@ class Heartbeats:
             self._watcher = _start_thread(self._watch)
 
     def keep_alive(self, transaction: ClientTransaction, new_client: BlockingClientFactory) -> None:
-        """Send heartbeats through a client from ``new_client``, for as long as ``transaction`` is open."""
-        self._begun.append(_Watched(ref(transaction), new_client, time.monotonic() + INTERVAL_S))
+        """Send heartbeats through a client from ``new_client`` while ``transaction`` is open. Keeps neither alive."""
+        self._begun.append(_Watched(ref(transaction), ref(new_client), time.monotonic() + INTERVAL_S))
         if self._watcher is None or not self._watcher.is_alive():
             self._watcher = _start_thread(self._watch)
 
@@ -90,11 +95,10 @@ class Heartbeats:
         wait_s = watched.first_due_s - time.monotonic()
         try:
             while not self._stopping.wait(wait_s):
-                if (request := watched.request()) is None:
-                    return
                 wait_s = INTERVAL_S
                 try:
-                    client = client or watched.new_client().clone(_CALL_TIMEOUT_S)
+                    if (request := watched.request()) is None or (client := client or watched.connect()) is None:
+                        return
                     run_blocking(client.call_unary(KEEP_ALIVE_RPC, request, Idempotency.IDEMPOTENT))
                 except exceptions.Error as error:  # if the lock is lost, the transaction's next statement reports it
                     log.debug("dqlite-py: the heartbeat of a transaction has failed: %s", error)

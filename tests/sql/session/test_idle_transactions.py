@@ -9,6 +9,7 @@ import sqlite3
 import subprocess
 import sys
 import time
+import weakref
 from contextlib import closing, contextmanager
 
 import django.db
@@ -16,6 +17,9 @@ import pytest
 import sqlalchemy
 
 import dqlite_py
+from dqlite_py.admin.remote.endpoints import ClientTlsOptions, driver_settings, parse_endpoints
+from dqlite_py.cli.shell.formats import OUTPUT_MODES
+from dqlite_py.cli.shell.state import SqlShell
 from dqlite_py.sql.service import limits
 from dqlite_py.sql.session import heartbeats, transaction
 from harness.embedded import url as free_url
@@ -76,6 +80,24 @@ def test_a_live_client_keeps_its_lock(tmp_path, is_embedded, is_async):
                 worker.execute("INSERT INTO job VALUES ('worker')")
                 assert_locked(other)
         assert other.execute("SELECT * FROM job").fetchall() == [("worker",)]
+
+
+def test_the_shell_keeps_its_lock(tmp_path):
+    with started(tmp_path) as (_, url, other):
+        targets = parse_endpoints(f"http://{url.split('/')[2]}", ClientTlsOptions())
+        settings = driver_settings(map(str, targets), database="app")
+        with closing(SqlShell(settings, targets, OUTPUT_MODES["csv"], interactive=False)) as shell:
+            shell.run_statement("BEGIN IMMEDIATE")
+            assert_locked(other)
+
+
+def test_heartbeats_do_not_retain_a_dropped_connection(tmp_path):
+    with started(tmp_path) as (_, url, _):
+        with dqlite_py.connect(url) as worker:
+            worker.execute("INSERT INTO job VALUES ('worker')")
+        servers = weakref.ref(worker.session.servers)  # it owns the sockets
+        del worker
+        assert servers() is None
 
 
 def test_heartbeats_continue_after_the_hooks_of_a_fork(tmp_path):
