@@ -24,13 +24,14 @@ from dqlite_py.sql.session.transport import run_blocking
 class BufferedCursor(Cursor):
     """A cursor that receives all rows during ``execute``.
 
-    SQLAlchemy fetches rows outside its greenlet, where the driver cannot wait for the network.
+    SQLAlchemy fetches rows outside its greenlet, where the driver cannot wait for the network. As with
+    aiosqlite, the query is then finished: its result may outlive the checkout, and must not block later writes.
     """
 
     def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Self:
         """Run a statement and wait until all its rows have arrived."""
         super().execute(sql, parameters, consistency=consistency)
-        self.connection.run(self._require_rows().prefetch())
+        self.connection.run(self.connection.session.queries.forget(self._require_rows()).prefetch())
         self.run = run_blocking
         return self
 

@@ -167,6 +167,12 @@ class QueryRunner:
             self.unfinished[rows] = reads
         return rows
 
+    def forget(self, rows: ResultSet) -> ResultSet:
+        """Let no write depend on ``rows``, even while it is unfinished, and return ``rows``."""
+        if self.unfinished is not None:
+            self.unfinished.pop(rows, None)
+        return rows
+
     def _remember(self, rows: ResultSet, first: sql_pb2.QueryResponse) -> ResultSet:
         if self.unfinished is not None:
             reads = self.unfinished[rows] = ReadSet()

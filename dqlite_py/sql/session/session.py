@@ -308,7 +308,8 @@ class Session:
         elif self.state is _READING or (self.state is _IDLE and begin is None):
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             if (rows := await self._query(analysis, chunks[0], level)) is not None:
-                return rows
+                # Programs leave the row of a pragma unread when they only change a setting.
+                return rows if pragma is None else self.queries.forget(rows)
             begin = AutoBegin.ALWAYS if self.queries.tracks_reads else None  # the leader reports no read set
         if self.state is _IDLE and begin is None:
             result = await self._commit_alone(analysis, chunks)

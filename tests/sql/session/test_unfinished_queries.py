@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 from contextlib import closing
 
 import pytest
+from sqlalchemy.ext.asyncio import create_async_engine
 
 import dqlite_py
+from tests.kit import dialects
 
 QUERY, UPDATE = "SELECT balance - 10, id FROM account", "UPDATE account SET balance = ? WHERE id = ?"
 MODES = [{}, {"isolation_level": None}, {"isolation_level": "IMMEDIATE"}, {"autocommit": False}]
@@ -85,4 +88,34 @@ def test_a_finished_or_dropped_cursor_prevents_no_write(own, other):
     deposit(other)
     with own:
         own.execute(UPDATE, rows[0])
+    assert balances(other) == [90, 150, 100]
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("pragma", ["mmap_size = 1000000", "wal_autocheckpoint = 100", "synchronous"])
+def test_the_unread_row_of_a_pragma_prevents_no_write(own, other, pragma):
+    cursor = own.execute(f"PRAGMA {pragma}")
+    own.commit()
+    deposit(other)
+    with own:
+        own.execute(UPDATE, (90, 1))
+    cursor.close()
+    assert balances(other) == [90, 150, 100]
+
+
+def test_a_buffered_result_of_sqlalchemy_prevents_no_write_of_the_next_checkout(other):
+    async def run():
+        engine = create_async_engine(f"dqlite://{settings.addresses[0]}/{settings.database}", pool_size=1)
+        try:
+            async with engine.connect() as connection:
+                unread = await connection.exec_driver_sql(QUERY)
+            deposit(other)
+            async with engine.begin() as connection:
+                await connection.exec_driver_sql(UPDATE, tuple(unread.fetchone()))
+        finally:
+            await engine.dispose()
+
+    settings = other.session.settings
+    dialects.register()
+    asyncio.run(run())
     assert balances(other) == [90, 150, 100]
