@@ -52,6 +52,7 @@ class Sqlite3Emulation:
         self.serves_framework = False  # a framework ends every transaction itself; see ``_early_begin``
         self.ddl_begins_transaction = False  # for a framework under IMMEDIATE
         self.is_iterating = False  # execute_many is waiting for its iterator, which may use the connection
+        self.transactional_mode: bool | None = None  # the latest ``mode`` other than True, to which a pool returns
         session.policy = session.policy._replace(savepoint_takes_write_lock=False)
         session.queries.unfinished = UnfinishedQueries()
         self._set_mode(session.settings.autocommit, session.settings.isolation_level)
@@ -61,6 +62,8 @@ class Sqlite3Emulation:
     # --- transaction control ----------------------------------------------------------------------
     def _set_mode(self, mode: bool | None, level: str | None) -> None:
         self.mode, self.level = mode, level
+        if mode is not True:
+            self.transactional_mode = mode
         self._implicit_level = level if mode is None else None
         self._begin_sql = "BEGIN" if level in {None, "DEFERRED", "SERIALIZABLE"} else f"BEGIN {level}"
         self.session.queries.tracks_reads = self._implicit_level == "SERIALIZABLE"

@@ -121,6 +121,18 @@ def test_common_recipes_for_sqlite_files_work(service: FakeSql) -> None:
     engine.dispose()
 
 
+def test_a_pooled_connection_returns_to_the_mode_that_a_listener_has_set(service: FakeSql) -> None:
+    engine = create_engine(service.url(f"alchemy{len(service.calls)}"), pool_size=1)
+    event.listen(engine, "connect", lambda connection, _: setattr(connection, "autocommit", False))
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        METADATA.create_all(connection)
+    with engine.connect() as connection:
+        METADATA.drop_all(connection)
+        connection.rollback()
+        assert inspect(connection).get_table_names() == ["drink"]
+    engine.dispose()
+
+
 def test_two_deferred_connections_can_both_write_after_reading(engine: Engine) -> None:
     with engine.connect() as one, engine.connect() as other:
         for connection in (one, other):

@@ -115,7 +115,7 @@ class DqliteDialect(SQLiteDialect):
         if level == AUTOCOMMIT:
             dbapi_connection.autocommit = True
             return
-        is_always_open = dbapi_connection.session.settings.autocommit is False
+        is_always_open = dbapi_connection.emulation.transactional_mode is False
         dbapi_connection.autocommit = False if is_always_open else LEGACY_TRANSACTION_CONTROL
         dbapi_connection.isolation_level = "DEFERRED" if level == READ_UNCOMMITTED else level
 
