@@ -105,6 +105,8 @@ _READABLE_PRAGMAS: Final = frozenset(
         "pragma_list", "query_only", "schema_version", "temp_store_directory",
     )
 )  # fmt: skip
+# The session stores these settings, so their tables would show the server's.
+_CLIENT_PRAGMAS: Final = frozenset(("busy_timeout", "defer_foreign_keys", "query_only"))
 _PRAGMA_SUBSTITUTES: Final = {
     # SQLite would reveal the path of the file on this member.
     "database_list": "SELECT 0 AS seq, 'main' AS name, '' AS file",
@@ -591,6 +593,9 @@ class Authorizer:
         """Return why a pragma is denied, or an empty string. An empty ``value`` is a value too."""
         if self.inline_limits is not None and name in NON_INLINE_PRAGMAS:
             return "this pragma must run on a thread"
+        is_known = name == "defer_foreign_keys" and self.allows_savepoints  # a transaction on the leader has it
+        if name in _CLIENT_PRAGMAS and not is_known and f"pragma_{name}" in self.sql.lower():
+            return f"pragma_{name} cannot show this connection's setting: execute PRAGMA {name} instead"
         if name in _WRITE_PRAGMAS:
             is_temporary = database == "temp" and value is not None and not is_private(self._connection)
             return _TEMPORARIES if is_temporary else ""
