@@ -78,6 +78,14 @@ def test_a_write_on_which_the_server_fails_has_an_unknown_outcome(own: DriverAnd
         count(connection)
 
 
+def test_a_write_on_which_a_proxy_fails_has_an_unknown_outcome(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, autocommit=True), own[1]
+    fake.fail_next("Execute", done=True, code=grpc.StatusCode.UNKNOWN, detail="HTTP status 500")
+    with pytest.raises(client.OutcomeUnknown):
+        connection.execute("INSERT INTO t VALUES (1)")
+    assert count(connection) == 1
+
+
 def test_a_refused_write_has_a_known_outcome(own: DriverAndFake) -> None:
     connection, fake = connect_with_table(own, autocommit=True, timeout_s=1.0), own[1]
     for _ in range(20):

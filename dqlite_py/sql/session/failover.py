@@ -24,6 +24,7 @@ from dqlite_py.sql.session.settings import Settings
 from dqlite_py.sql.session.transport import (
     STATEMENT_METHODS,
     TRANSIENT_CODES,
+    UNEXPLAINED_CODES,
     CallFailed,
     CallMetadata,
     CallStream,
@@ -241,7 +242,7 @@ class FailoverClient:
                     logged_in_again, self._must_log_in, self._metadata = True, True, ()
                     continue
                 is_transient = failure.code in TRANSIENT_CODES or failure.was_not_executed
-                is_uncertain = (is_transient and not failure.was_not_executed) or failure.code == "INTERNAL"
+                is_uncertain = (is_transient and not failure.was_not_executed) or failure.code in UNEXPLAINED_CODES
                 may_have_run |= idempotency is not Idempotency.IDEMPOTENT and is_uncertain
                 interrupted = self.interruptions != before
                 is_unsafe = may_have_run and idempotency is Idempotency.NOT_IDEMPOTENT

@@ -22,7 +22,15 @@ from dqlite_py.sql.session.failover import (
 from dqlite_py.sql.session.queries import QueryRunner
 from dqlite_py.sql.session.server_errors import describe_failure
 from dqlite_py.sql.session.settings import Consistency
-from dqlite_py.sql.session.transport import TRANSIENT_CODES, CallFailed, CallMetadata, CallStream, RpcMethod, Transport
+from dqlite_py.sql.session.transport import (
+    TRANSIENT_CODES,
+    UNEXPLAINED_CODES,
+    CallFailed,
+    CallMetadata,
+    CallStream,
+    RpcMethod,
+    Transport,
+)
 
 Request = sql_pb2.RestoreRequest
 RestoreSource = sqlite3.Connection | str | os.PathLike[str]
@@ -184,7 +192,7 @@ class _RestoreUpload:
                 await stream.send(Request(commit=Request.Commit(sha256=sha256)))
                 return int((await _receive(stream)).version)
             except CallFailed as failure:
-                is_unsure = failure.code in {*TRANSIENT_CODES, "INTERNAL", "UNKNOWN"}
+                is_unsure = failure.code in TRANSIENT_CODES | UNEXPLAINED_CODES
                 self.may_have_committed |= is_unsure and not failure.was_not_executed
                 raise
         finally:

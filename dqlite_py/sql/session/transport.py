@@ -23,6 +23,8 @@ T = TypeVar("T")
 CallMetadata = Sequence[tuple[str, str]]
 # gRPC codes that may be caused by one server or the network, so that a retry can succeed.
 TRANSIENT_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
+# The call may have run. A proxy causes UNKNOWN if it responds with HTTP 500, or drops the trailers.
+UNEXPLAINED_CODES = {"INTERNAL", "UNKNOWN"}
 # On Windows the clock may advance in steps of 16 ms, so a short timeout can seem to end early.
 CLOCK_TOLERANCE_S = 2 * time.get_clock_info("monotonic").resolution
 
