@@ -379,7 +379,7 @@ def test_a_large_script_is_one_transaction_too(own: DriverAndFake) -> None:
         connection.executescript(large * 2)
     assert (count(connection), connection.in_transaction) == (0, False)
     connection.executescript(large)
-    assert (count(connection), connection.isolation_level) == (1, "DEFERRED")
+    assert (count(connection), connection.emulation.level) == (1, "DEFERRED")
 
 
 def test_users_log_in_and_again_when_their_token_has_expired() -> None:
