@@ -17,11 +17,11 @@ from dqlite_py.server.api.gateway import HTTP_STATUS_BY_CODE
 from dqlite_py.server.api.http_auth import HttpAuthenticator
 from dqlite_py.server.api.web import JSON_CONTENT_TYPE, MAX_PAGE_BODY_BYTES, PageResponse, error_page, send_page
 from dqlite_py.server.status.contract import STATUS_PAGE_ALIAS, STATUS_PAGE_PATH, STATUS_PATH_PREFIX, StatusDependencies
-from dqlite_py.server.status.data_browser import DataBrowser
 from dqlite_py.server.status.error_texts import explain
 from dqlite_py.server.status.key_browser import KeyBrowser
 from dqlite_py.server.status.logins import StatusPageLogins
 from dqlite_py.server.status.overview import OverviewCollector
+from dqlite_py.server.status.table_browser import TableBrowser
 
 CONTENT_TYPES: Final = {
     "html": "text/html; charset=utf-8",
@@ -64,7 +64,7 @@ class StatusPages:
         self._authenticator = authenticator
         self._logins = logins
         self._replica = dependencies.replica
-        self._browser = DataBrowser(dependencies)
+        self._tables = TableBrowser(dependencies)
         self._keys = KeyBrowser(dependencies, authenticator.auth_service)
         self._pages = {
             STATUS_PAGE_PATH: "index.html",
@@ -105,13 +105,13 @@ class StatusPages:
 
     async def _data(self, request: WebRequest, what: str) -> PageResponse:
         reads: Mapping[str, Callable[..., Awaitable[Any]]] = {
-            "databases": self._browser.list_databases,
-            "tables": self._browser.list_tables,
-            "rows": self._browser.list_rows,
-            "cell": self._browser.get_cell,
+            "databases": self._tables.list_databases,
+            "tables": self._tables.list_tables,
+            "rows": self._tables.list_rows,
+            "cell": self._tables.get_cell,
             "keys": self._keys.list_keys,
             "value": self._keys.get_value,
-            "usage": self._browser.report_usage,
+            "usage": self._tables.report_usage,
         }
         if what not in reads:
             return error_page(404, "404 page not found")

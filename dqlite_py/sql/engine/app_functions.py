@@ -20,7 +20,7 @@ from dqlite_py.lib.sqltext.server_objects import SERVER_TABLE_PREFIX
 from dqlite_py.replica.sqlite.extensions import extensions_of
 from dqlite_py.replica.sqlite.readers import run_in_read_transaction
 from dqlite_py.replica.sqlite.statement_errors import StatementError
-from dqlite_py.sql.engine import django_functions
+from dqlite_py.sql.engine import server_functions
 from dqlite_py.sql.engine.authorizer import Authorizer
 from dqlite_py.sql.engine.client_functions import CallFailed, Kind, Method, Registration, define_function, is_built_in
 from dqlite_py.sql.engine.connection_state import ConnectionState
@@ -84,8 +84,8 @@ class AppFunctions:
                     authorizer.table_access.callable_for = None  # the query may no longer compile
                 else:
                     connection.create_scalar_function(one.name, None, one.argument_count)
-            if any(one.callee.name in django_functions.FUNCTION_NAMES for one in installed.values()):
-                django_functions.register_functions(connection, authorizer)
+            if any(one.callee.name in server_functions.FUNCTION_NAMES for one in installed.values()):
+                server_functions.register_functions(connection, authorizer)
 
     def _install_collations(self, connection: apsw.Connection, collations: dict[int, Registration]) -> None:
         authorizer = Authorizer.for_connection(connection)
@@ -119,7 +119,7 @@ def _is_permanent(registration: Registration) -> bool:
     callee = registration.callee
     if callee.kind == "collation":
         return callee in BUILT_IN_COLLATIONS or callee.name == "binary"
-    if callee.name in django_functions.FUNCTION_NAMES and registration.argument_count < 0:
+    if callee.name in server_functions.FUNCTION_NAMES and registration.argument_count < 0:
         return True  # SQLite would prefer the server's function, which has an exact number of arguments
     return callee.name.startswith(SERVER_TABLE_PREFIX) or is_built_in(callee.name)
 

@@ -18,7 +18,7 @@ from dqlite_py.lib import sqltext
 from dqlite_py.lib.sqltext.pragmas import IGNORED_PRAGMAS, REPORTING_PRAGMAS
 from dqlite_py.lib.sqltext.server_objects import SERVER_TABLE_PREFIX, is_server_object
 from dqlite_py.replica.sqlite.writers import is_private
-from dqlite_py.sql.engine import django_functions, optimize
+from dqlite_py.sql.engine import optimize, server_functions
 from dqlite_py.sql.engine.change_log import RETENTION_QUERY, ChangeLog
 from dqlite_py.sql.engine.connection_limits import MAX_VALUE_BYTES, ConnectionLimits
 from dqlite_py.sql.engine.connection_state import BOOLEAN_PRAGMAS, DATA_VERSION_TABLE, ConnectionStateEmulator
@@ -468,7 +468,7 @@ class Authorizer:
         if not isinstance(authorizer, Authorizer):
             authorizer = cls(connection)
             connection.authorizer = authorizer
-            django_functions.register_functions(connection, authorizer)
+            server_functions.register_functions(connection, authorizer)
             connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
             connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, MAX_STATEMENT_BYTES)
         return authorizer

@@ -31,8 +31,8 @@ from dqlite_py.server.api.hrana.paths import PATH_PATTERN
 from dqlite_py.server.api.sql_http.change_feed import CHANGES_URL_PATH
 from dqlite_py.server.api.sql_http.paths import ALLOWED_METHODS
 from dqlite_py.server.status.contract import STATUS_PAGE_ALIAS, STATUS_PAGE_PATH, STATUS_PATH_PREFIX
-from dqlite_py.server.status.data_browser import DataBrowser
 from dqlite_py.server.status.pages import STATIC_FILES
+from dqlite_py.server.status.table_browser import TableBrowser
 
 # The texts of a refusal for lack of credentials. A complaint about the request shows that it got past the checks.
 DENIAL = re.compile(
@@ -76,7 +76,7 @@ def grpc_methods():
 def http_requests():
     """Yield the method, target and body of a request for every HTTP route."""
     pages = HealthPages(Mock(), Mock(), Mock()).pages_by_path()
-    reads = [BROWSER_READS.get(name, name.removeprefix("list_")) for name in vars(DataBrowser) if name[0] != "_"]
+    reads = [BROWSER_READS.get(name, name.removeprefix("list_")) for name in vars(TableBrowser) if name[0] != "_"]
     below_status = (*STATIC_FILES, "now", "login", *(f"data/{name}" for name in reads))
     status = (STATUS_PAGE_PATH, STATUS_PAGE_ALIAS, *(STATUS_PATH_PREFIX + name for name in below_status))
     yield from (("GET", path, None) for path in (*pages, *status, CHANGES_URL_PATH))

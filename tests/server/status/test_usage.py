@@ -21,7 +21,7 @@ from dqlite_py.lib.http.grpc.service import CallContext
 from dqlite_py.pb.usage_pb2 import PathUsage, ScanUsageRequest, ScanUsageResponse, UsageCursor
 from dqlite_py.server.status import pages
 from dqlite_py.server.status import usage as reporting
-from dqlite_py.server.status.data_browser import MAX_PENDING_REPORTS, DataBrowser
+from dqlite_py.server.status.table_browser import MAX_PENDING_REPORTS, TableBrowser
 from dqlite_py.server.status.usage import UsageReport
 from tests.kit.fakes.single_etcd import SingleEtcd, op_put
 
@@ -227,7 +227,7 @@ def test_the_status_page_refuses_reports_beyond_its_queue() -> None:
         return ScanUsageResponse(cursor=None if request.cursor.key else UsageCursor(key=b"k"))
 
     async def request_reports() -> None:
-        browser = DataBrowser(MagicMock(dispatcher=MagicMock(run=respond)))
+        browser = TableBrowser(MagicMock(dispatcher=MagicMock(run=respond)))
         report = partial(browser.report_usage, CallContext(), {})
         responses = await asyncio.gather(*(pages._json_or_error(report) for _ in range(MAX_PENDING_REPORTS + 3)))
         assert [response.status for response in responses] == [200] * MAX_PENDING_REPORTS + [429] * 3

@@ -11,7 +11,7 @@ import apsw
 import pytest
 
 from dqlite_py.replica.sqlite.statement_errors import StatementError
-from dqlite_py.sql.engine import django_functions
+from dqlite_py.sql.engine import server_functions
 from dqlite_py.sql.engine.app_functions import AppFunctions
 from dqlite_py.sql.engine.authorizer import Authorizer
 from dqlite_py.sql.engine.client_functions import Kind, Registration
@@ -186,7 +186,7 @@ def test_an_application_function_of_the_same_name_overrides_for_one_query() -> N
 def test_the_functions_are_not_allowed_in_a_schema() -> None:
     connection = apsw.Connection(":memory:")
     connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)  # as in ``connections``
-    django_functions.register_functions(connection, Authorizer.for_connection(connection))
+    server_functions.register_functions(connection, Authorizer.for_connection(connection))
     connection.execute("CREATE TABLE t(x)")
     for sql in ("CREATE INDEX i ON t(md5(x))", "CREATE TABLE u(x, y AS (md5(x)) STORED)"):
         with pytest.raises(apsw.SQLError, match="unsafe use of md5"):

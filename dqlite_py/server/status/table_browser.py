@@ -34,7 +34,7 @@ LIST_TABLES_SQL: Final = """SELECT name FROM sqlite_schema
 Row = Sequence[Any]
 
 
-class DataBrowser:
+class TableBrowser:
     """Reads SQL tables and the usage report with the permissions of the logged-in user.
 
     Every method raises GrpcError if the server refuses the read.

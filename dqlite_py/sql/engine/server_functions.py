@@ -1,9 +1,8 @@
-"""Server-side versions of the SQL functions that Django registers on its SQLite connections.
+"""The SQL functions that the server adds to SQLite for all clients, such as ``regexp`` and ``md5``.
 
 Django's ORM generates calls to these functions, so they have Django's names and semantics. Each
-result is computed in bounded time and memory. SQLite allows them in queries and row changes, but
-not in indexes, views, triggers or constraints, because a schema must mean the same to every program
-that opens the file.
+result is computed in bounded time and memory. Indexes, constraints and generated columns cannot
+use them, because stored data must mean the same to every program that opens the file.
 """
 
 from __future__ import annotations
