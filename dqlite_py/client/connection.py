@@ -432,8 +432,10 @@ class Connection(ConnectionProperties):
         """
         self._require_open()
         is_reading_block = self.session.policy.advances_snapshots and self.session.state is State.READING
-        if name != "main" or (self.emulation.has_used_transaction and not is_reading_block):
-            raise exceptions.OperationalError(f"cannot serialize {name!r}: only 'main' can be, outside a transaction")
+        if name != "main":
+            raise exceptions.OperationalError(f"cannot serialize {name!r}: only 'main' can be serialized")
+        if self.emulation.has_used_transaction and not is_reading_block:
+            raise exceptions.OperationalError("cannot serialize inside a transaction: commit or roll back first")
         with self._temporary_copy() as path:
             with closing(sqlite3.connect(path)) as copy:
                 copy.execute("PRAGMA journal_mode = DELETE")  # SQLite cannot deserialize a WAL database

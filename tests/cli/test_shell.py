@@ -229,7 +229,7 @@ def test_the_first_error_ends_a_pipe_with_its_line(service: FakeSql, database: s
         (("nowhere", "-c", "SELECT 1"), "no such database: 'nowhere'; pass --create"),
         (("-c", ".mode loud"), "table, csv"),
         (("-c", ".import one"), "usage: .import FILE TABLE"),
-        (("-c", ".read --encodin=x a.sql"), "--encodin"),
+        (("-c", ".read --encodin=x a.sql"), ".read has no option --encodin. Enter .help"),
         (("-c", f".read --encoding=klingon {__file__}"), "unknown encoding klingon"),
         (("-c", ".dance"), "unknown command .dance"),
         (("-c", ".drop etcd"), "etcdctl del"),
@@ -545,8 +545,9 @@ def test_csv_without_a_heading_goes_into_a_table_that_has_its_columns(
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        ("id,nam\n1,x\n", "no column 'nam'"),
+        ("id,nam\n1,x\n", "no column 'nam': use the names id, name"),
         ("id,name\n1,x\n2,y,z\n", "line 3: the row has 3 cells"),
+        ("id,name\n1,Smith, Ann\n", "If a cell contains commas, put it in quotes"),
         ("id,name,Name\n5,ale,gin\n", "named 'Name': rename one"),
         ("", "is empty"),
     ],

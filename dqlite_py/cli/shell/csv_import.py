@@ -164,7 +164,8 @@ def _column_names(sheet: CsvFile, number: int, cells: Sequence[str], columns: li
     known, seen = {name.lower() for name in columns}, set()
     for name in names:
         if columns and name.lower() not in known:
-            raise InvalidInput(number, f"the table has no column {name!r}. {HEADER_REMEDY}")
+            remedy = f"use the names {', '.join(columns)} in the header row"
+            raise InvalidInput(number, f"the table has no column {name!r}: {remedy}. {HEADER_REMEDY}")
         if name.lower() in seen:  # SQLite would ignore one of the two columns
             raise InvalidInput(number, f"the header row has two columns named {name!r}: rename one. {HEADER_REMEDY}")
         if not columns and sheet.header is None and form_of(name) != "text":
@@ -182,7 +183,8 @@ def _scan_columns(sheet: CsvFile, first: Cell, *, is_new: bool) -> list[ColumnNu
     for number, cells in sheet.rows():
         texts = [cell.strip() for cell in cells]
         if any(cells[width:]):
-            raise InvalidInput(number, f"the row has {len(cells)} cells instead of {width}. {title}")
+            remedy = f"If a cell contains {SEPARATORS[sheet.separator]}, put it in quotes"
+            raise InvalidInput(number, f"the row has {len(cells)} cells instead of {width}. {title}. {remedy}")
         if sheet.header is None and width > 1 and texts[:width] == names:
             raise InvalidInput(number, "the header row is repeated: delete it, or pass --header to import it as data")
         if sheet.separator in OFTEN_UNQUOTED and _may_hide_rows(cells, sheet.separator):

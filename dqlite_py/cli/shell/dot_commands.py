@@ -197,7 +197,10 @@ def run_dot_command(shell: SqlShell, line: str) -> None:
     options = {}
     if dot.options:
         parser = click.Command(name, params=list(dot.options), add_help_option=False)
-        parsed = parser.make_context(name, words, allow_extra_args=True)
+        try:
+            parsed = parser.make_context(name, words, allow_extra_args=True)
+        except click.NoSuchOption as error:
+            raise click.UsageError(f"{name} has no option {error.option_name}. Enter .help for its options") from None
         words, options = parsed.args, parsed.params
     min_words = sum(not word.startswith("[") for word in dot.arguments.split())
     max_words = len(dot.arguments.split()) if "..." not in dot.arguments else len(words)

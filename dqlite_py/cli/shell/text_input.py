@@ -41,7 +41,10 @@ def read_file_lines(file: BinaryIO, encoding: str) -> Iterator[str]:
     Raises ClickException if it is no text file or the encoding is unknown. The iterator raises InvalidInput.
     """
     if webencodings.lookup(encoding) is None:
-        raise click.ClickException(f"unknown encoding {encoding}: use a name such as windows-1252 or shift_jis")
+        raise click.ClickException(
+            f"unknown encoding {encoding}: use a name that browsers know, such as windows-1252 or shift_jis, "
+            "or convert the file to UTF-8"
+        )
     if not file.seekable():
         raise click.ClickException(f"{file.name} is a pipe, which cannot be read twice: save its content to a file")
     file.seek(0)
@@ -50,7 +53,7 @@ def read_file_lines(file: BinaryIO, encoding: str) -> Iterator[str]:
     if prefix.startswith(WORKBOOK_MAGICS):
         raise click.ClickException(f"{file.name} is a workbook or an archive: export it as CSV or unpack it")
     file.seek(0)
-    remedy = "name the file's encoding with an option such as --encoding=windows-1252"
+    remedy = "name the file's encoding with an option such as --encoding=windows-1252, or convert it to UTF-8"
     return _decode_lines(iter(lambda: file.read(READ_BYTES), b""), encoding, remedy)
 
 

@@ -680,4 +680,4 @@ def _explain_pragma_denial(name: str, argument: str) -> str:
         return f"PRAGMA {name} is a connection setting: use the driver{over_http}"
     if name == "writable_schema":
         return f"PRAGMA {name} is not allowed: to load a dump, POST it to /db/load, or use `.restore FILE` in the shell"
-    return f"PRAGMA {name} is unknown, or cannot be changed on a replicated database"
+    return f"PRAGMA {name} is unknown, or cannot be changed on a replicated database: check its name, or omit it"

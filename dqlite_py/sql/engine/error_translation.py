@@ -64,7 +64,8 @@ class FailedStatement:
         if reason is StopReason.TIME or (self.is_late and isinstance(error, apsw.InterruptError)):
             return statement_error(self.number, apsw.SQLITE_INTERRUPT, "interrupted: the statement took too long")
         if not isinstance(error, apsw.Error):  # a NUL in the text, or a text that is not UTF-8
-            return statement_error(self.number, apsw.SQLITE_MISUSE, str(error))
+            remedy = ". Read such text with CAST(... AS BLOB)" if isinstance(error, UnicodeDecodeError) else ""
+            return statement_error(self.number, apsw.SQLITE_MISUSE, f"{error}{remedy}")
         if not is_caused_by_statement(error):
             return error
         if getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT:

@@ -101,7 +101,7 @@ def as_restore_errors() -> Iterator[None]:
         raise restore_error(getattr(error, "result", apsw.SQLITE_ERROR), str(error)) from error
     except UnicodeError as error:
         reason = "its schema, or a UTF-16 value, contains text that is not valid Unicode"
-        raise restore_error(apsw.SQLITE_ERROR, reason) from error
+        raise restore_error(apsw.SQLITE_ERROR, reason, "Correct that text in a copy of the file") from error
     except MemoryError as error:
         raise restore_error(apsw.SQLITE_NOMEM, "the leader is out of memory") from error
 

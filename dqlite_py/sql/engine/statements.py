@@ -475,7 +475,7 @@ class StatementRunner:
         before_names = self._authorizer.reserved_names
         self._require_small_schema(before_bytes)
         if added := self._authorizer.reserved_names.added_since(before_names):
-            raise self._error(apsw.SQLITE_AUTH, f"cannot create {added}: {RESERVED_MESSAGE}")
+            raise self._error(apsw.SQLITE_AUTH, f"cannot create {added}: {RESERVED_MESSAGE}. Choose another name")
         if guard.schema_token != before_token and (reason := guard.schema_denial(sql)):
             raise self._error(apsw.SQLITE_ERROR, reason)
         if not guard.missing_backing_tables <= before_missing:

@@ -65,6 +65,8 @@ def temporary_database_copy(source: RestoreSource) -> Iterator[str]:
         except (sqlite3.Error, OSError) as error:
             which = "the source database" if is_connection else source
             reason = getattr(error, "strerror", None) or error
+            if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_CORRUPT:
+                reason = f"{reason}. Use another backup, or salvage the file with `.recover` in sqlite3"
             raise exceptions.DatabaseError(f"cannot read {which}: {reason}") from error
         yield copy
 

@@ -72,7 +72,7 @@ REFUSED = {
     "SELECT ?": "cannot bind parameters",
     "PRAGMA changelog = ON": "unknown",
     "SELECT 1\0": "null character",
-    "SELECT CAST(x'ff' AS TEXT)": "utf-8",
+    "SELECT CAST(x'ff' AS TEXT)": "AS BLOB",
 }
 
 
