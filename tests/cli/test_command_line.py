@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 
 from dqlite_py.admin.remote.endpoints import ServerTarget, parse_endpoints, parse_member_id
@@ -52,7 +53,12 @@ def test_service_points_to_systemctl_for_its_commands(capsys) -> None:
 
 def test_a_service_takes_flags_in_every_form(monkeypatch: pytest.MonkeyPatch) -> None:
     given: list[str] = []
-    monkeypatch.setattr("os.execvpe", lambda _, words, __: given.extend(words))
+
+    def replace_process(_file: str, words: list[str], _environment: object) -> None:
+        given.extend(words)
+        raise click.exceptions.Exit(0)
+
+    monkeypatch.setattr("os.execvpe", replace_process)
     words = ["--config-file=/etc/x.yml", "--no-client-cert-auth", "-name=x", "--address", "a"]
     assert main(["service", "install", *words]) == 0
     assert given[2:] == words
