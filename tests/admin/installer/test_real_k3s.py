@@ -432,12 +432,8 @@ def test_the_package_of_the_previous_release_is_upgraded_and_rolled_back(tmp_pat
         (old_version,) = cluster.versions()
         assert old_version != PRODUCT_VERSION
 
-        def replace_files_only(cluster: Cluster) -> None:
-            cluster.type_section("Before you upgrade", page=UPGRADE_PAGE)
-            replace_files_of_running_members(cluster, new)
-            assert cluster.versions() == {old_version}
-
         def upgrade_package(cluster: Cluster) -> None:
+            cluster.type_section("Before you upgrade", page=UPGRADE_PAGE)
             install_package(cluster, new)
             assert_package_runs(cluster, PRODUCT_VERSION)
             # A package does not write all of k3s's files. After this command, they too are the new version's.
@@ -449,5 +445,10 @@ def test_the_package_of_the_previous_release_is_upgraded_and_rolled_back(tmp_pat
             install_package(cluster, old)
             assert_package_runs(cluster, old_version)
 
-        cluster.run(replace_files_only, upgrade_package, roll_back_package, reboot)
+        def replace_files_only(cluster: Cluster) -> None:
+            replace_files_of_running_members(cluster, new)
+            assert cluster.versions() == {old_version}
+
+        cluster.run(upgrade_package, roll_back_package, reboot)
         assert_package_runs(cluster, old_version)
+        cluster.run(replace_files_only)
