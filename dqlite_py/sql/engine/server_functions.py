@@ -204,9 +204,9 @@ def _regexp_function(caller: FunctionContext) -> Callable[[Any, Any], bool]:
             raise apsw.SQLError("this function must run on a thread")
         if caller.should_stop():
             raise apsw.InterruptError("interrupted")
-        if isinstance(text, bytes) and len(text) > regexp.MAX_TEXT_BYTES:  # its repr is up to four times as long
-            raise ValueError(f"the blob has {len(text)} bytes, but REGEXP accepts at most {regexp.MAX_TEXT_BYTES}")
-        return regexp.search(_text(pattern), str(text))  # Django also searches the repr of a blob
+        if isinstance(text, bytes):  # Django would search its repr, and other clients expect its bytes
+            raise ValueError("cannot search a blob: write CAST(value AS TEXT)")
+        return regexp.search(_text(pattern), str(text))
 
     return search
 

@@ -102,7 +102,7 @@ def test_texts_and_numbers(djangos: sqlite3.Connection, ours: CollectingRunner) 
 
 def test_regular_expressions(djangos: sqlite3.Connection, ours: CollectingRunner) -> None:
     patterns = ["^a.c$", "(?i)AÑ", "b+|x", r"\d{3}", r"^\w+$", "", None]
-    texts = ["abc", "xañb", "4711", 4711, "Málaga", b"abc", "", None]
+    texts = ["abc", "xañb", "4711", 4711, "Málaga", "", None]
     compare(djangos, ours, (("regexp", pair) for pair in product(patterns, texts)))
     assert ours.run("SELECT 'abc' REGEXP 'b'").rows == [(1,)]
 
@@ -142,7 +142,7 @@ def test_aggregates(djangos: sqlite3.Connection, ours: CollectingRunner) -> None
         ("SELECT 'a' REGEXP '(?=a)'", "RE2"),
         ("SELECT 'a' REGEXP '" + "(?:" * 100 + "a" + "){2}" * 100 + "'", "RE2"),
         ("SELECT repeat('a', 1 << 21) REGEXP 'b'", "at most 1048576"),
-        ("SELECT zeroblob(1 << 21) REGEXP 'b'", "at most 1048576"),
+        ("SELECT x'61' REGEXP 'b'", "CAST(value AS TEXT)"),
     ],
 )
 def test_a_failing_function_fails_only_its_statement(ours: CollectingRunner, sql: str, reason: str) -> None:
