@@ -125,7 +125,8 @@ class Sqlite3Emulation:
     async def _end_transaction(self, verb: str, sql: str = "") -> None:
         """Run COMMIT or ROLLBACK, as the statement ``sql`` if there is one. Without a transaction, do nothing."""
         session = self.session
-        await self.flush_batches(controls_transaction=True)
+        if ITERATING.get():
+            await self.flush_batches(controls_transaction=True)
         try:
             if self.trace is not None and session.in_transaction and not session.closed:
                 self.trace(sql or verb)
@@ -169,24 +170,22 @@ class Sqlite3Emulation:
     # --- single statements ------------------------------------------------------------------------
     async def execute(self, sql: str, values: ParameterValues = (), consistency: str | None = None) -> ResultSet:
         """Run one statement with one set of parameters, and return its result."""
-        analysis = analyze(sql)
-        if not ITERATING.get():
-            return await self._execute_statement(analysis, values, consistency)
-        await self.flush_batches(controls_transaction=analysis.verb in CONTROL_VERBS)
-        rows = await self._execute_statement(analysis, values, consistency)
-        for batch in ITERATING.get():
-            batch.hold_unfinished_queries()
-        return rows
-
-    async def _execute_statement(
-        self, analysis: Analysis, values: ParameterValues, consistency: str | None
-    ) -> ResultSet:
+        analysis, batches = analyze(sql), ITERATING.get()
+        if batches:
+            await self.flush_batches(controls_transaction=analysis.verb in CONTROL_VERBS)
         if self._implicit_level is None:
             if self.mode is False and analysis.verb not in _ENDING_VERBS:
                 await self._reopen_after_failed_commit()
-            return await self._execute(analysis, values, consistency)
-        if not self._begins_transaction(analysis):
-            return await self._execute(analysis, values, consistency, self._early_begin(analysis))
+            rows = await self._execute(analysis, values, consistency)
+        elif analysis.is_plain_write and self._begins_transaction(analysis):
+            rows = await self._execute_and_begin(analysis, values)
+        else:
+            rows = await self._execute(analysis, values, consistency, self._early_begin(analysis))
+        for batch in batches:
+            batch.hold_unfinished_queries()
+        return rows
+
+    async def _execute_and_begin(self, analysis: Analysis, values: ParameterValues) -> ResultSet:
         self.session.require_usable()
         require_single_statement(analysis)
         self.session.functions.require_short(analysis.sql)
@@ -374,7 +373,7 @@ class Sqlite3Emulation:
             self._set_mode(self.mode, level)
 
     async def _execute_in_script(self, sql: str) -> ResultSet:
-        rows = await self._execute_statement(analyze(sql), (), None)
+        rows = await self.execute(sql)
         while await rows.fetch(_FETCH_ROWS):  # a later row may fail
             pass
         return rows

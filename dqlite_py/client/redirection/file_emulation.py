@@ -54,10 +54,10 @@ class FileEmulation(Sqlite3Emulation):
         if sql or self.session.state is State.IDLE or self.session.functions.authorize_emulated(analyze(verb)):
             await super()._end_transaction(verb, sql)
 
-    async def _execute_statement(
-        self, analysis: Analysis, values: ParameterValues, consistency: str | None
-    ) -> ResultSet:
-        session = self.session
+    async def execute(self, sql: str, values: ParameterValues = (), consistency: str | None = None) -> ResultSet:
+        """Run one statement with one set of parameters, and return its result with the counters of ``sqlite3``."""
+        session, analysis = self.session, analyze(sql)
+        await self.flush_batches()
         if analysis.verb == "VACUUM" and session.in_transaction:
             raise exceptions.generic_sqlite_error("cannot VACUUM from within a transaction")  # SQLite's text
         if analysis.mentions_pragma:
@@ -66,7 +66,7 @@ class FileEmulation(Sqlite3Emulation):
                 session.require_open()
                 return rows if session.functions.authorize_emulated(analysis) else ResultSet()
             analysis = database_list.with_path(analysis, self._path, has_temp=has_temp)
-        rows = await super()._execute_statement(analysis, values, consistency)
+        rows = await super().execute(analysis.sql, values, consistency)
         if not analysis.is_plain_write:
             rows.rowcount = -1
         rows.last_insert_rowid = session.session_state.state.last_insert_rowid

@@ -75,7 +75,7 @@ class QueryRunner:
                 reply = sql_pb2.QueryResponse.FromString(data)
                 if not reply.unfinished and (callbacks is None or reply.needs_no_callbacks):
                     self._record(reply, level)
-                    return self._remember(cached.decode_rows(data, reply), reply)
+                    return self.remember(cached.decode_rows(data, reply), reply)
         except BaseException:
             self.cache.pop(cached.analysis.sql, None)  # an interruption may have left it half updated
             raise
@@ -100,7 +100,7 @@ class QueryRunner:
                 self._record(response, level)
                 if stream is None and self._caches:
                     self._add_to_cache(analysis, request)
-                return self._remember(ResultSet(response.columns, decode_rows(response), stream=stream), response)
+                return self.remember(ResultSet(response.columns, decode_rows(response), stream=stream), response)
             if stream is not None:
                 stream.cancel()
             self._remember_route(key, _Route.SNAPSHOT)
@@ -161,7 +161,7 @@ class QueryRunner:
         if level.level == sql_pb2.LINEARIZABLE:
             self._keys.observe_database_version(response.version)
 
-    def remember(self, rows: ResultSet, reads: ReadSet) -> ResultSet:
+    def remember(self, rows: ResultSet, reads: ReadSet | sql_pb2.QueryResponse) -> ResultSet:
         """Record that writes depend on ``reads`` until ``rows`` is finished, and return ``rows``."""
         if self.unfinished is not None:
             self.unfinished[rows] = reads
@@ -171,12 +171,6 @@ class QueryRunner:
         """Let no write depend on ``rows``, even while it is unfinished, and return ``rows``."""
         if self.unfinished is not None:
             self.unfinished.pop(rows, None)
-        return rows
-
-    def _remember(self, rows: ResultSet, first: sql_pb2.QueryResponse) -> ResultSet:
-        if self.unfinished is not None:
-            reads = self.unfinished[rows] = ReadSet()
-            reads.add(first)
         return rows
 
     def _add_to_cache(self, analysis: Analysis, request: sql_pb2.QueryRequest) -> None:

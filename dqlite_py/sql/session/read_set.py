@@ -17,15 +17,15 @@ class ReadSet:
         # By table; the empty name stands for all tables.
         self._versions: dict[str, int] = {} if all_tables_at is None else {"": all_tables_at}
 
-    def add(self, response: sql_pb2.QueryResponse) -> None:
-        """Record the tables that a query has read.
+    def add(self, response: sql_pb2.QueryResponse, current_at: int = 0) -> None:
+        """Record the tables that a query has read. See ``update`` for ``current_at``.
 
         If the response does not report these tables, the query counts as having read all tables.
         A query without a table may still depend on the schema, through a view.
         """
         names = (response.tables.names or ("sqlite_schema",)) if response.HasField("tables") else ("",)
         for name in names:
-            self._add(name, response.version)
+            self._add(name, max(response.version, current_at))
 
     def update(self, other: ReadSet, current_at: int = 0) -> None:
         """Record the reads of ``other``. Writes up to the version ``current_at`` do not conflict with them."""

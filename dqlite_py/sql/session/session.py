@@ -505,7 +505,8 @@ class Session:
     def _fit_one_request(self, analyses: Sequence[Analysis]) -> bool:
         needs_stream = self.functions.apply_to_all_statements or self.session_state.defers_keys
         needs_stream = needs_stream and not _sets_change_log(analyses)
-        checks_reads = self.queries.reads or self.unfinished_reads()  # only a transaction does that
+        queries = self.queries  # only a transaction checks reads
+        checks_reads = (queries.tracks_reads and queries.reads) or (queries.unfinished and self.unfinished_reads())
         return not (needs_stream or checks_reads or any(map(self._uses_temporary, analyses)))
 
     async def _commit_in_one_request(

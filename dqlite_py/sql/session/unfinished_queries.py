@@ -9,13 +9,17 @@ from __future__ import annotations
 from sqlite3 import SQLITE_BUSY_SNAPSHOT
 from weakref import WeakKeyDictionary
 
+from dqlite_py.pb.sql_pb2 import QueryResponse
 from dqlite_py.sql.session.exceptions import TransactionLost
 from dqlite_py.sql.session.read_set import ReadSet
 from dqlite_py.sql.session.rows import ResultSet
 
 
-class UnfinishedQueries(WeakKeyDictionary[ResultSet, ReadSet]):
-    """The tables that each result has read. An entry ends with its result, or when ``reads`` finds it finished."""
+class UnfinishedQueries(WeakKeyDictionary[ResultSet, ReadSet | QueryResponse]):
+    """The tables that each result has read, or the response that names them, which few queries need to decode.
+
+    An entry ends with its result, or when ``reads`` finds it finished.
+    """
 
     def reads(self, own_commit_version: int, except_for: ReadSet | None = None) -> ReadSet:
         """Return the reads that a write depends on, other than ``except_for``.
@@ -26,6 +30,8 @@ class UnfinishedQueries(WeakKeyDictionary[ResultSet, ReadSet]):
         for rows, reads in list(self.items()):
             if not rows.has_rows_left:
                 del self[rows]
+            elif isinstance(reads, QueryResponse):
+                total.add(reads, own_commit_version)
             elif reads is not except_for:
                 total.update(reads, own_commit_version)
         return total
