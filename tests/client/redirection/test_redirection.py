@@ -31,7 +31,7 @@ def fails(kind, action):
 NAMES = """
 from sqlite3 import connect, dbapi2
 import sitecustomize
-assert sitecustomize.IS_USERS_OWN and "dqlite_py.client" not in sys.modules
+assert sitecustomize.IS_USERS_OWN and not {"dqlite_py.client.emulation", "grpc"} & set(sys.modules)
 os.mkdir("other")
 os.symlink("app.db", "link")
 os.symlink(".", "here")
