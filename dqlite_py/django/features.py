@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+import django
 from django.db.backends.sqlite3 import features
 from django.utils.functional import cached_property
 
@@ -30,6 +31,10 @@ SKIPPED_DJANGO_TESTS: Final = {
         "backends.sqlite.tests.Tests.test_check_database_version_supported",
     },
 }
+if django.VERSION >= (6, 1):  # Django fails on the name of a test that it does not have
+    SKIPPED_DJANGO_TESTS["The test copies a database file"] = {
+        "backends.sqlite.test_creation.TestDbSignatureTests.test_setup_worker_connection_respects_test_database_name"
+    }
 
 
 class DatabaseFeatures(features.DatabaseFeatures):

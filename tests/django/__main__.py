@@ -45,7 +45,7 @@ LABELS: Final = """
     unmanaged_models update update_only_fields validation xor_lookups admin_changelist admin_filters
     admin_views auth_tests
 """
-SETTINGS: Final = """
+SETTINGS = """
 ENGINE, HOST = "dqlite_py.django", {hosts!r}
 DATABASES = {{
     name: {{"ENGINE": ENGINE, "HOST": HOST, "NAME": name, "CONN_MAX_AGE": None}}
@@ -53,9 +53,11 @@ DATABASES = {{
 }}
 SECRET_KEY = "no secret"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
-DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 USE_TZ = False
 """
+# The tests of Django 6 expect its new default.
+if django.VERSION < (6,):
+    SETTINGS += 'DEFAULT_AUTO_FIELD = "django.db.models.AutoField"'
 
 
 def django_tests_directory() -> Path:
