@@ -364,13 +364,17 @@ def test_the_units_command_bootstraps_a_cluster_and_notifies_systemd(tmp_path: P
     with ExitStack() as ends, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"{tmp_path}/notify")
         systemd.settimeout(60)
-        for name, host in names.items():
-            address = Address(name, tmp_path / name, 2379, 2380, 2380, 0)
-            member = ServerProcess(address, own(name, host))
-            ends.callback(member.close)
-            member.start(wait=False)
+        servers = [
+            ServerProcess(Address(name, tmp_path / name, 2379, 2380, 2380, 0), own(name, host))
+            for name, host in names.items()
+        ]
+        for server in servers:
+            ends.callback(server.close)
+            server.start(wait=False)
         ready = 0
-        while ready < len(names):
+        while ready < len(names):  # a server that waits for another keeps sending its status
+            for server in servers:
+                assert server.running, server.log_tail()
             ready += b"READY=1" in systemd.recv(4096)
 
 
