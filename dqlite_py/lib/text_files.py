@@ -5,9 +5,12 @@ A file is in UTF-8, unless a byte order mark declares UTF-16. No encoding is gue
 
 from __future__ import annotations
 
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 from dqlite_py.errors import StartRefused
+
+if TYPE_CHECKING:
+    from pathlib import Path  # a server does not load it, to save memory
 
 
 class NotText(ValueError):

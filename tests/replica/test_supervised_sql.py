@@ -103,7 +103,7 @@ ONLY_SCHEMA_SETTINGS_AND_STORED_COLUMNS = {
     "replica/sqlite/writers.py",
     *(f"sql/engine/{name}.py" for name in ("app_functions", "change_log", "connection_limits", "connection_state")),
     *(f"sql/engine/{name}.py" for name in ("dry_run", "extension_guard", "main_tables", "optimize", "reserved_names")),
-    *(f"sql/engine/{name}.py" for name in ("schema_identity", "schema_trust", "virtual_tables")),
+    *(f"sql/engine/{name}.py" for name in ("schema_identity", "schema_trust", "virtual_tables", "zone_modifiers")),
 }
 
 
