@@ -49,6 +49,8 @@ def _install() -> None:
     sys.meta_path.insert(0, _RenamingLoader)
     for name in _SHARED_MODULES:
         sys.modules[f"{_PACKAGE}.{name}"] = import_module(f"dqlite_py.{name}")
+    # The checkout's SQL service reads this attribute, which the release does not record.
+    import_module(f"{_PACKAGE}.replica.write.write_lock").InteractiveTransaction.has_timed_out = False
 
 
 def _released_name(module: str) -> str:

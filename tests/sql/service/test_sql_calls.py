@@ -293,7 +293,7 @@ def test_an_idle_transaction_is_aborted_for_another_writer(client: SqlClient) ->
     assert next(responses).result.rows_affected
     deleted.set()
     (lost,) = responses
-    assert lost.error.name == "SQLITE_ABORT_ROLLBACK"
+    assert lost.error.name == "SQLITE_ABORT"  # not SQLITE_ABORT_ROLLBACK, after which a client may replay
     assert client.query(NAME, "SELECT count(*) FROM item WHERE b IN ('y', 'z')") == [2]
 
 
