@@ -265,7 +265,9 @@ class Connection(ConnectionProperties):
         """
         if self._run is not run_blocking:  # a greenlet runner uses only one thread
             return self._run(work)
-        with self._lock:
+        lock = self._lock
+        try:  # on Python 3.14, ``with`` keeps the lock if a signal handler raises right after taking it
+            lock.acquire()
             was_waiting, was_iterating = self._is_waiting, self.emulation.is_iterating
             if was_waiting and not was_iterating:  # re-entered by a signal handler or callback on this thread
                 work.close()
@@ -278,6 +280,11 @@ class Connection(ConnectionProperties):
                 return run_blocking(work)
             finally:
                 self._is_waiting, self.emulation.is_iterating = was_waiting, was_iterating
+        finally:
+            try:  # noqa: SIM105 - a signal could interrupt ``suppress`` before the release
+                lock.release()
+            except RuntimeError:  # interrupted while another thread had the lock
+                pass
 
     def _flush_batches(self) -> None:
         if ITERATING.get() and self.emulation.is_iterating:

@@ -7,6 +7,7 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from dqlite_py.errors import ServerStopped
@@ -34,7 +35,9 @@ FORKED_MESSAGE: Final = (
 class MemberThread:
     """A thread that runs one member until it is stopped or fails.
 
-    Other threads call its methods.
+    Other threads call its methods. They take no lock, because on Python 3.14 an exception from a signal
+    handler can leave the lock of a ``with`` statement held. Instead, each side publishes its change
+    before it looks at the other's, so at least one of them sees both.
     """
 
     def __init__(self, config: ServerConfig, failed: Callable[[BaseException], None]) -> None:
@@ -45,10 +48,9 @@ class MemberThread:
         self._config = config
         self._failed = failed
         self._thread = threading.Thread(target=self._run, name=f"{config.member.name}-member")
-        self._lock = threading.Lock()  # guards the next three attributes
         self._loop: asyncio.AbstractEventLoop | None = None
         self._calls: set[PendingCall[Any]] = set()
-        self._stop: asyncio.Event | None = None
+        self._stop = asyncio.Event()
         self._wants_stop = False
         self.server_future: Future[Server] = Future()
         self.ready_future: Future[None] = Future()
@@ -83,11 +85,10 @@ class MemberThread:
         """
         if self.is_in_forked_child:
             return True
-        with self._lock:
-            self._wants_stop = True
-            loop, stop = self._loop, self._stop
-            if loop is not None and stop is not None:
-                loop.call_soon_threadsafe(stop.set)
+        self._wants_stop = True
+        if (loop := self._loop) is not None:
+            with suppress(RuntimeError):  # the loop has closed meanwhile
+                loop.call_soon_threadsafe(self._stop.set)
         self._cancel_calls()
         if threading.current_thread() is self._thread:  # called from the failure callback
             return True
@@ -100,18 +101,20 @@ class MemberThread:
         Raises ServerStopped if the member has stopped or is stopping, and in a forked child, where
         the loop does not run.
         """
-        if self.is_in_forked_child:
-            work.close()
-            raise ServerStopped
-        with self._lock:
-            if self._loop is None or self._wants_stop:
-                work.close()
-                raise ServerStopped
-            call: PendingCall[T] = PendingCall(self._loop)
+        if (loop := self._loop) is not None and not self.is_in_forked_child:
+            call: PendingCall[T] = PendingCall(loop)
             call.add_done_callback(self._calls.discard)
             self._calls.add(call)
-            call.start(work)
-        return call
+            try:
+                if self._loop is not None and not self._wants_stop:
+                    call.start(work)
+                    return call
+            except RuntimeError:
+                if not loop.is_closed():
+                    raise
+            self._calls.discard(call)
+        work.close()
+        raise ServerStopped
 
     # --- on the member's thread -------------------------------------------------------------
     async def read_barrier(self) -> None:
@@ -138,11 +141,9 @@ class MemberThread:
             self._failed(error)
 
     async def _main(self) -> None:
-        stop = asyncio.Event()
-        with self._lock:
-            self._loop, self._stop = asyncio.get_running_loop(), stop
-            if self._wants_stop:
-                return
+        stop, self._loop = self._stop, asyncio.get_running_loop()
+        if self._wants_stop:
+            return
         host = HostProgram(self._on_opened, lambda: self.ready_future.set_result(None), MAX_DIRECT_READERS)
         budget_bytes = self._config.limits.sql_memory_bytes
         tasks = [asyncio.ensure_future(_stop_at_exit(stop))]
@@ -155,8 +156,7 @@ class MemberThread:
         finally:
             for task in tasks:
                 task.cancel()
-            with self._lock:
-                self._loop = None
+            self._loop = None
             self._cancel_calls()
 
     def _on_opened(self, server: Server) -> None:
@@ -167,9 +167,7 @@ class MemberThread:
 
     def _cancel_calls(self) -> None:
         """Cancel all calls in flight, which wakes the threads that wait for them."""
-        with self._lock:
-            calls = list(self._calls)
-        for call in calls:
+        for call in list(self._calls):
             call.cancel()
 
 

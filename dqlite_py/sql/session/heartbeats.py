@@ -73,20 +73,25 @@ class Heartbeats:
     def _resume(self) -> None:
         self._stopping.clear()
         if self._begun:
-            self._watcher = _start_thread(self._watch)
+            self._start_watcher()
 
     def keep_alive(self, transaction: ClientTransaction, new_client: BlockingClientFactory) -> None:
         """Send heartbeats through a client from ``new_client`` while ``transaction`` is open. Keeps neither alive."""
         self._begun.append(_Watched(ref(transaction), ref(new_client), time.monotonic() + INTERVAL_S))
         if self._watcher is None or not self._watcher.is_alive():
-            self._watcher = _start_thread(self._watch)
+            self._start_watcher()
+
+    def _start_watcher(self) -> None:
+        # Record it first. Otherwise every start that a signal handler interrupts would be repeated.
+        self._watcher = watcher = _new_thread(self._watch)
+        _start(watcher)
 
     def _watch(self) -> None:
         with suppress(IndexError):  # two watchers can overlap while one of them ends
             while self._begun and not self._stopping.wait(self._begun[0].first_due_s - time.monotonic()):
                 for _ in range(len(self._begun)):
                     if (watched := self._begun.popleft()).request() is not None:
-                        _start_thread(self._send, watched)
+                        _start(_new_thread(self._send, watched))
                 if not self._begun:
                     self._watcher = None  # before the loop's last test, so that no transaction is missed
 
@@ -110,13 +115,15 @@ class Heartbeats:
                 run_blocking(client.close())
 
 
-def _start_thread(target: Callable[..., None], *arguments: object) -> Thread:
-    thread = Thread(target=target, args=arguments, name=_THREAD_NAME, daemon=True)
+def _new_thread(target: Callable[..., None], *arguments: object) -> Thread:
+    return Thread(target=target, args=arguments, name=_THREAD_NAME, daemon=True)
+
+
+def _start(thread: Thread) -> None:
     try:
         thread.start()
     except RuntimeError as error:  # the interpreter is exiting, or a limit is reached
         log.debug("dqlite-py: an idle transaction may lose its lock: %s", error)
-    return thread
 
 
 HEARTBEATS: Final = Heartbeats()

@@ -12,7 +12,7 @@ from harness.ports import free_ports
 pytestmark = pytest.mark.process
 
 PROGRAM = """
-import random, signal, sys, time
+import random, signal, sys, threading, time
 import dqlite_py
 
 directory, client_port, peer_port, seconds = sys.argv[1:]
@@ -22,7 +22,7 @@ node = dqlite_py.Node(
     listen_peer_urls=f"http://127.0.0.1:{peer_port}",
 )
 node.start()
-connection = node.connect("app", create=True)
+connection = node.connect("app", create=True, check_same_thread=False)
 connection.execute("CREATE TABLE t(round)")
 is_armed, interrupted, moments = False, 0, random.Random(1)
 
@@ -49,7 +49,9 @@ while time.monotonic() < end_s or not interrupted:
     signal.setitimer(signal.ITIMER_REAL, 0)
     ((rows,),) = connection.execute("SELECT count(*) FROM t WHERE round = ?", (number,))
     assert rows in allowed, (number, rows)
-connection.close()
+closer = threading.Thread(target=connection.close)  # it waits if an interruption has kept a lock
+closer.start()
+closer.join()
 node.stop()
 """
 
