@@ -123,7 +123,7 @@ def test_a_stop_loses_no_write_that_a_read_replica_forwards_meanwhile(plan: str,
             connection.execute("CREATE TABLE t(a)")
             assert voter.process is not None
             voter.process.terminate()
-            with suppress(dqlite_py.OperationalError):
+            with suppress(dqlite_py.OperationalError, dqlite_py.OutcomeUnknown):
                 while acknowledged < 10_000:
                     connection.execute("INSERT INTO t VALUES(1)")
                     acknowledged += 1
