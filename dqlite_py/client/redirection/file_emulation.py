@@ -1,4 +1,4 @@
-"""What a redirected connection adds to the driver, so that an unmodified program cannot tell it from a file.
+"""The additions to the driver that make a redirected connection behave like a database file.
 
 The driver already begins transactions as ``sqlite3`` does. It departs from ``sqlite3`` only where that is harmless:
 it counts more rows, ignores a needless COMMIT, and undoes a failing script or ``executemany`` as a whole.

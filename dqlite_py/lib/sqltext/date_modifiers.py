@@ -16,7 +16,7 @@ FIRST_MODIFIER: Final = {"date": 1, "datetime": 1, "julianday": 1, "strftime": 2
 MAX_MARKED_ARGUMENTS: Final = 32  # a compiled call marks only this many of its arguments as constant
 
 _NAME_ENDINGS: Final = ("date", "time", "julianday", "unixepoch")
-# What follows the name in a call, unless that has a single simple argument.
+# Matches the text after a function's name, except for a call with one simple argument, which has no modifier.
 _ARGUMENTS: Final = rf"""["`\]]?[{WHITE_SPACE}\v\ufeff]*+(?:--|/\*|\((?!(?>'[^']*+'|[\w.?]*+)\)))"""
 _POSSIBLE_CALLS: Final = tuple(re.compile(name + _ARGUMENTS) for name in _NAME_ENDINGS)  # faster than one pattern
 _BEFORE_TABLE_NAME: Final = frozenset((".", "exists", "into", "recursive", "references", "table", "view", "with"))
