@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from random import Random
 
@@ -21,6 +22,7 @@ from dqlite_py.admin.installer.removal import removal_steps
 from dqlite_py.admin.installer.service_unit import parse_exec_start
 from dqlite_py.cli.main import main
 from harness import REPOSITORY
+from harness.ports import free_ports
 from harness.processes import ServerProcess
 from harness.products import Address
 from harness.systemd.machine import SystemdMachine
@@ -346,13 +348,14 @@ def test_modules_in_the_current_directory_are_not_run(tmp_path: Path, monkeypatc
 def test_the_units_command_bootstraps_a_cluster_and_notifies_systemd(tmp_path: Path) -> None:
     network = "127.{}.{}.".format(*Random().sample(range(1, 255), 2))
     names = {f"n{number}": f"{network}{number}" for number in (1, 2, 3)}
-    everybody = ",".join(f"{name}=http://{host}:2380" for name, host in names.items())
+    client_port, peer_port = islice(free_ports(), 2)  # any server on this machine may hold the default ones
+    everybody = ",".join(f"{name}=http://{host}:{peer_port}" for name, host in names.items())
     token = tmp_path / "token"
     token.write_text("open-sesame\n")
 
     def own(name: str, host: str) -> list[str]:
         flags = [f"--name={name}", f"--initial-cluster={everybody}", "--token=open-sesame"]
-        flags += [f"--listen-client-urls=http://{host}:2379", f"--address={host}"]
+        flags += [f"--listen-client-urls=http://{host}:{client_port}", f"--address={host}"]
         program, *words = command(*flags)
         assert program == "/opt/dqlite-py/bin/dqlite-py"
         places = {"/etc/dqlite-py": str(tmp_path), "/var/lib/dqlite-py": f"{tmp_path}/{name}"}
@@ -365,7 +368,7 @@ def test_the_units_command_bootstraps_a_cluster_and_notifies_systemd(tmp_path: P
         systemd.bind(f"{tmp_path}/notify")
         systemd.settimeout(60)
         servers = [
-            ServerProcess(Address(name, tmp_path / name, 2379, 2380, 2380, 0), own(name, host))
+            ServerProcess(Address(name, tmp_path / name, client_port, peer_port, peer_port, 0), own(name, host))
             for name, host in names.items()
         ]
         for server in servers:
