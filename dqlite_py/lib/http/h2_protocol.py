@@ -24,6 +24,7 @@ from dqlite_py.lib.http.grpc.call import (
 )
 from dqlite_py.lib.http.grpc.service import GrpcService
 from dqlite_py.lib.http.grpc.shedding import CallWindows
+from dqlite_py.lib.http.grpc.timeout import SharedDeadlineTimer
 from dqlite_py.lib.http.h2.connection import H2Connection
 from dqlite_py.lib.http.h2.frames import ErrorCode
 from dqlite_py.lib.http.h2.sender import H2Stream
@@ -101,8 +102,8 @@ class H2Protocol(asyncio.Protocol):
         self.secure = secure
         self.certificate_name = certificate_name
         self.address = address  # the client's
-        self._last_received_s = now_s = self.loop.time()
-        self.connection = H2Connection(config.limits, self, now_s)
+        self.connection = H2Connection(config.limits, self, self.loop.time())
+        self.deadline_timer = SharedDeadlineTimer(self.connection)
         self._sender = self.connection.sender
         self._transport: asyncio.Transport | None = None
         self._is_flush_scheduled = self._is_closing = False
@@ -120,7 +121,7 @@ class H2Protocol(asyncio.Protocol):
         self._closing_since_s: float | None = None
         self._has_queued_data = False  # response data waits for flow control
         self._queued_bytes_at_last_check = 0
-        self._pinged_s: float | None = None
+        self._pinged_s = -math.inf  # when the last keepalive PING was sent
         self._deferred_ping_timer: asyncio.TimerHandle | None = None
 
     # --- callbacks from asyncio -------------------------------------------------------------------
@@ -156,7 +157,7 @@ class H2Protocol(asyncio.Protocol):
                     self._pause_reading()
                     self._connections.scheduler.enqueue(self)
             if self.client.tenant is None and self.connection.last_stream_id:  # not just a new SQL connection
-                self._tenant_share.last_non_tenant_request_s = self._last_received_s
+                self._tenant_share.last_non_tenant_request_s = self.connection.last_received_s
 
     def _received_from_tenant(self, tenant: str, data: bytes) -> None:
         """Process bytes from a tenant (an SQL client) now, or in a later event loop iteration.
@@ -183,7 +184,7 @@ class H2Protocol(asyncio.Protocol):
         is_receiving = self._reading and self._transport is not None and self._lingering is None
         if is_receiving and self._has_fast_path_calls and not self._unread_at and self._try_fast_path(self._unread):
             self._unread = b""
-            self._tenant_share.must_yield_to_non_sql_clients(self._last_received_s)  # it adjusts the budget
+            self._tenant_share.must_yield_to_non_sql_clients(self.connection.last_received_s)  # it adjusts the budget
         else:
             self._process_tenant_input(tenant)
         return perf_counter() - began_s
@@ -213,10 +214,8 @@ class H2Protocol(asyncio.Protocol):
         cached from an earlier request, and its method must have a fast-path handler.
         """
         CURRENT_CLIENT.set(self.client)
-        now_s = self.loop.time()
-        if not fast_path.try_fast_path(self, self._config.grpc, data, now_s, self._write):
+        if not fast_path.try_fast_path(self, self._config.grpc, data, self.loop.time(), self._write):
             return False
-        self._last_received_s, self._pinged_s = now_s, None
         if self._sender.encoded_bytes:
             self.schedule_flush()
         return True
@@ -229,20 +228,17 @@ class H2Protocol(asyncio.Protocol):
     def process_input(self) -> bool:
         """Process one time slice of the received input; return whether more input remains."""
         CURRENT_CLIENT.set(self.client)
-        self._last_received_s = now_s = self.loop.time()
-        self._pinged_s = None
-        connection, data, at = self.connection, self._unread, self._unread_at
-        is_throttled = bool(connection.depleted_limiters) and connection.is_throttled(now_s)
+        connection, data, at, now_s = self.connection, self._unread, self._unread_at, self.loop.time()
+        is_throttled = connection.depleted_limiters and connection.is_throttled(now_s)
         is_slowed = is_throttled or self.client in self.owner.pacer.pending_by_client
-        end = min(len(data), at + (THROTTLED_SLICE_BYTES if is_slowed else self._slice_bytes))
-        self._is_processing = True
-        while at < end and self._transport is not None and not connection.is_closed:
-            step_end = min(at + THROTTLE_CHECK_BYTES, end)
-            connection.receive(data[at:step_end], now_s)
-            at = step_end
+        end = at + (THROTTLED_SLICE_BYTES if is_slowed else self._slice_bytes)
+        self._is_processing = more = True
+        while more and at < end:
+            begin, at = at, min(end, at + THROTTLE_CHECK_BYTES)
+            connection.receive(data[begin:at], now_s)
+            more = at < len(data) and not connection.is_closed
             if connection.depleted_limiters and not is_throttled and connection.is_throttled(now_s):
                 break
-        more = at < len(data) and self._transport is not None and not connection.is_closed
         self._unread, self._unread_at = (data, at) if more else (b"", 0)
         self._is_processing = False
         if self.client.is_congested and not (connection.has_small_windows or connection.is_closed):
@@ -294,6 +290,7 @@ class H2Protocol(asyncio.Protocol):
             self._lingering.on_connection_lost()
         if self._deferred_ping_timer is not None:
             self._deferred_ping_timer.cancel()
+        self.deadline_timer.cancel()
         self._connections.remove(self)
         self.connection.fail(ErrorCode.NO_ERROR, "the connection is closed")
         self.connection.data_to_send()
@@ -312,7 +309,7 @@ class H2Protocol(asyncio.Protocol):
     @property
     def idle_since_s(self) -> float | None:
         """The event loop time of the client's last input; None while a request is in progress."""
-        return None if self.connection.streams else self._last_received_s
+        return None if self.connection.streams else self.connection.last_received_s
 
     def queued_chunks(self) -> Iterable[bytes]:
         """Return the response data that waits for flow control."""
@@ -362,11 +359,11 @@ class H2Protocol(asyncio.Protocol):
                 timeouts.frame_timeout_s if connection.has_peer_settings else timeouts.preface_timeout_s
             ):
                 self.abort(CloseReason.SLOW_WRITER)
-        elif self._pinged_s is not None:
+        elif self._pinged_s > connection.last_received_s:
             if now_s - self._pinged_s > timeouts.ping_timeout_s:
                 self._connections.count_close_by_server(CloseReason.NO_SIGN_OF_LIFE)
                 transport.abort()
-        elif now_s - self._last_received_s > timeouts.ping_interval_s:
+        elif now_s - connection.last_received_s > timeouts.ping_interval_s:
             self._pinged_s = now_s
             connection.send_ping(KEEPALIVE_PING)
             self.schedule_flush()
@@ -484,13 +481,13 @@ class H2Protocol(asyncio.Protocol):
     def schedule_flush(self) -> None:
         """Write pending output soon.
 
-        All output of one event loop iteration goes into a single write.
+        The responses and stream messages of one wake-up go into a single write.
         """
         if self._is_processing:
             self._needs_flush = True
         elif not self._is_flush_scheduled:
             self._is_flush_scheduled = True
-            self.owner.call_after_completion_batch(self._flush)
+            self.owner.call_after_delivery(self._flush)
 
     def _flush(self) -> None:
         self._is_flush_scheduled = False
@@ -503,7 +500,9 @@ class H2Protocol(asyncio.Protocol):
             transport.write(out)
         if sender.ready_streams and sender.can_send_queued_data:
             connection.send_queued_data()
-            self.schedule_flush()  # continue in the next iteration, after other connections
+            if not self._is_flush_scheduled:
+                self._is_flush_scheduled = True
+                self.loop.call_soon(self._flush)  # continue in the next iteration, after other connections
         if sender.queued_bytes or self._has_queued_data:
             self._has_queued_data = sender.queued_bytes > 0
             self._connections.set_unsent_bytes(self, sender.queued_bytes, self.client, sender.unary_backlog_bytes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any
 
 from dqlite_py.lib.http.scheduler import HandlerPacer
@@ -28,10 +29,12 @@ class TaskOwner:
         self._tasks: dict[asyncio.Task[Any], Awaitable[Any] | None] = {}
         self._promises: dict[Promise[Any], Callable[[Promise[Any]], None]] = {}
         self._resolved: list[Promise[Any]] = []
-        self._after_delivery: list[Callable[[], None]] | None = None  # set during a delivery
+        self._after_delivery: list[Callable[[], None]] = []
+        self._is_scheduled = self._is_delivering = False
         self._idle_waiter: asyncio.Future[None] | None = None
         # Bind these methods once, because every call needs them.
         self._on_resolved_callback, self._deliver_callback = self._on_resolved, self._deliver
+        self._scheduled_callback = partial(self._deliver, was_scheduled=True)
 
     def __len__(self) -> int:
         return len(self._tasks) + len(self._promises)
@@ -59,18 +62,15 @@ class TaskOwner:
         promise.flush_callbacks = self._deliver_callback
         promise.add_done_callback(self._on_resolved_callback)
 
-    def call_after_completion_batch(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` after the current batch of completed requests has been handled.
+    def call_after_delivery(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` after the current or next batch of promises, at the latest in the next iteration.
 
-        Requests that complete in the same event loop iteration have their completion callbacks run
-        as one batch. Waiting for the end of the batch lets a connection send all of their responses
-        in one write. If no batch is running, ``callback`` is called in the next event loop
-        iteration.
+        A connection can thus send the responses of that batch in one write with its other output.
         """
-        if self._after_delivery is None:
-            self._loop.call_soon(callback)
-        else:
-            self._after_delivery.append(callback)
+        self._after_delivery.append(callback)
+        if not (self._is_scheduled or self._is_delivering):
+            self._is_scheduled = True
+            self._loop.call_soon(self._scheduled_callback)
 
     async def close(self) -> None:
         """Cancel all tasks and promises, and wait until they have ended."""
@@ -93,23 +93,24 @@ class TaskOwner:
 
     def _on_resolved(self, promise: Promise[Any]) -> None:
         self._resolved.append(promise)
-        if len(self._resolved) == 1:
-            self._loop.call_soon(self._deliver_callback)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._scheduled_callback)
 
-    def _deliver(self) -> None:
-        if not self._resolved or self._after_delivery is not None:
-            return  # already delivered, or in a delivery; later promises are scheduled separately
-        resolved, self._resolved = self._resolved, []
-        afterwards: list[Callable[[], None]] = []
-        self._after_delivery = afterwards
+    def _deliver(self, *, was_scheduled: bool = False) -> None:
+        if was_scheduled:
+            self._is_scheduled = False
+        # The promises that are resolved during a delivery have scheduled the next one.
+        if self._is_delivering or not (self._resolved or self._after_delivery):
+            return
+        resolved, self._resolved, self._is_delivering = self._resolved, [], True
         for promise in resolved:
-            on_done = self._promises.pop(promise)
             try:
-                on_done(promise)
+                self._promises.pop(promise)(promise)
             except Exception as error:  # the remaining promises must still be delivered
                 self._on_error(error)
-        self._after_delivery = None
-        for callback in afterwards:
+        callbacks, self._after_delivery, self._is_delivering = self._after_delivery, [], False
+        for callback in callbacks:
             try:
                 callback()
             except Exception as error:  # one connection must not block the responses of others

@@ -9,9 +9,13 @@ request happens to start often serve other requests too, or must finish whatever
 from __future__ import annotations
 
 import math
-from asyncio import current_task, get_running_loop
+from asyncio import AbstractEventLoop, current_task, get_running_loop
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from dqlite_py.errors import RequestTimeout
+
+T = TypeVar("T")
 
 # The deadlines of the open blocks in loop time, by task, or by event loop for code outside a task.
 _deadlines_s: dict[object, float] = {}
@@ -38,6 +42,20 @@ class RequestDeadline:
         else:
             _deadlines_s[self._owner] = self._outer_s
         del self._owner  # a task's traceback may refer to this object
+
+
+def call_with_deadline(loop: AbstractEventLoop, at_s: float, function: Callable[..., T], *arguments: Any) -> T:
+    """Call ``function`` under a deadline in the time of the running ``loop``, without a ``RequestDeadline``."""
+    owner = current_task(loop) or loop
+    outer_s = _deadlines_s.get(owner)
+    _deadlines_s[owner] = at_s
+    try:
+        return function(*arguments)
+    finally:
+        if outer_s is None:
+            del _deadlines_s[owner]
+        else:
+            _deadlines_s[owner] = outer_s
 
 
 def time_left_s() -> float:

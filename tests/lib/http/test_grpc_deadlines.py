@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -88,6 +89,26 @@ def test_a_deadline_that_passes_cancels_the_handler_at_that_time(text: bytes, se
     assert site.handled == [(WAITS, Code.DEADLINE_EXCEEDED)]
 
 
+@pytest.mark.parametrize("timeouts_s", list(permutations((1, 4, 7))))
+def test_each_call_of_a_connection_expires_at_its_own_deadline(timeouts_s: tuple[int, ...]) -> None:
+    async def scene(site: PortHarness) -> None:
+        peer = await site.connect()
+        await peer.call("/t.T/Unary", QUESTION, within(b"500m"))
+        calls = []
+        for second in range(11):
+            if second < len(timeouts_s):
+                answer = await peer.call(WAITS, QUESTION, within(b"%dm" % (1000 * timeouts_s[second] + 500)))
+                calls.append((second + timeouts_s[second], answer))
+            for has_passed in (False, True):
+                await asyncio.sleep(0.002 if has_passed else 0.499)
+                peer.hear()
+                assert [one.ended for _, one in calls] == [due < second + has_passed for due, _ in calls]
+            await asyncio.sleep(0.499)
+        assert [one.status for _, one in calls] == [LATE] * 3
+
+    serving(scene, *Echo().methods)
+
+
 @pytest.mark.parametrize("body", [b"", QUESTION, QUESTION[:3]])
 def test_a_deadline_can_expire_while_the_request_is_incomplete(body: bytes) -> None:
     async def scene(site: PortHarness) -> None:
@@ -116,18 +137,28 @@ def test_the_deadline_has_no_effect_after_the_response() -> None:
 
 
 @pytest.mark.parametrize("ending", ["answered", "reset", "refused"])
-def test_a_call_that_has_ended_leaves_no_timer_behind(ending: str) -> None:
+@pytest.mark.parametrize("shortest_s", [1, 1500])
+def test_calls_that_have_ended_leave_only_the_timer_of_their_connection(ending: str, shortest_s: int) -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         loop: Any = asyncio.get_running_loop()
         path = "/t.T/Unary" if ending == "answered" else WAITS
         body = QUESTION * 2 if ending == "refused" else QUESTION
-        answer = await peer.call(path, body, within(b"1000S"))
-        if ending == "reset":
-            await peer.send(h2.rst_stream(1))
-        assert answer.ended == (ending != "reset")
-        left = [one for one in loop._scheduled if not one.cancelled() and 500 < one.when() < 2_000]
-        assert left == []
+
+        def timers() -> list[Any]:
+            return [one for one in loop._scheduled if not one.cancelled() and 500 < one.when() < 2_000]
+
+        for seconds in (1001, 1000, 1002):
+            answer = await peer.call(path, body, within(b"%dS" % seconds))
+            await peer.call("/t.T/Unary", QUESTION, within(b"%dS" % shortest_s))
+            await asyncio.sleep(2)
+            if ending == "reset":
+                await peer.send(h2.rst_stream(peer.number(answer)))
+            assert answer.ended == (ending != "reset")
+        assert len(timers()) <= 1
+        peer.transport.reset()
+        await settle()
+        assert timers() == []
 
     serving(scene, *Echo().methods)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tracemalloc
 
+import hpack
 import pytest
 
 from dqlite_py.lib.http.h2.request_head import HeaderFields, MalformedHeaders, RequestHeadParser
@@ -98,28 +99,27 @@ def test_an_uncached_head_is_validated_every_time() -> None:
 
 
 def test_requests_of_grpc_go_share_a_head_although_their_timeouts_differ() -> None:
-    reader = RequestHeadParser()
-    first, second = (
-        reader.parse((*PSEUDO, (b"grpc-timeout", timeout), (b"client-api-version", b"3.6")))
-        for timeout in (b"33998664u", b"33975483u")
-    )
-    assert first is second
-    assert first.fields == ((b"grpc-timeout", b"34000m"), (b"client-api-version", b"3.6"))
+    talk, encoder = H2Harness(), hpack.Encoder()
+    # The table overflows several times, and the client refers to earlier timeouts by their index.
+    for number in range(500):
+        timeout = b"339%05du" % (number * 7919 % 150 if number % 3 else 0)
+        talk.send(h2.headers(2 * number + 1, encoder.encode([*PSEUDO, (b"grpc-timeout", timeout), (b"x-last", b"1")])))
+    first, *others = (stream.head for stream in talk.events.requests)
+    assert first.fields == ((b"grpc-timeout", b"33999999u"), (b"x-last", b"1"))
+    assert [head is first for head in others] == [True] * 499
 
 
 @pytest.mark.parametrize(
     ("sent", "parsed"),
     [
-        (b"100001u", b"101m"),
-        (b"999999u", b"1000m"),
-        (b"1000000u", b"1000m"),
-        (b"1000001u", b"1010m"),
-        (b"9999999u", b"10000m"),
-        (b"10000001u", b"10100m"),
-        (b"99999999u", b"100000m"),
-        *((same, same) for same in (b"99999u", b"00999999u", b"99999999n", b"123456789u", b"1234_567u", b"1234567m")),
+        (b"100001u", b"100999u"),
+        (b"1000001u", b"1009999u"),
+        (b"10000001u", b"10099999u"),
+        *((same, same) for same in (b"999999u", b"99999999u", b"10001u", b"00100001u", b"10000001n", b"1234567m")),
+        *((same, same) for same in (b"1234_567u", b"u", b"")),
     ],
 )
 def test_only_long_timeouts_are_rounded_and_never_down(sent: bytes, parsed: bytes) -> None:
-    head = RequestHeadParser().parse((*PSEUDO, (b"x-other", sent), (b"grpc-timeout", sent)))
-    assert head.fields == ((b"x-other", sent), (b"grpc-timeout", parsed))
+    talk = H2Harness()
+    talk.send(h2.headers(1, [*PSEUDO, (b"x-other", sent), (b"grpc-timeout", sent)]))
+    assert talk.events.requests[0].head.fields == ((b"x-other", sent), (b"grpc-timeout", parsed))

@@ -47,8 +47,8 @@ def test_a_failing_connection_does_not_block_the_responses_of_others() -> None:
         owner = TaskOwner(failures.append)
 
         def on_done(_answer: Promise[Any]) -> None:
-            owner.call_after_completion_batch(break_down)
-            owner.call_after_completion_batch(lambda: flushed.append("the other"))
+            owner.call_after_delivery(break_down)
+            owner.call_after_delivery(lambda: flushed.append("the other"))
 
         answer: Promise[int] = Promise()
         owner.watch_promise(answer, on_done)

@@ -46,7 +46,7 @@ from dqlite_py.lib.http.h2.sender import H2Stream
 from dqlite_py.lib.http.h2.settings import SMALL_WINDOW_BYTES
 from dqlite_py.lib.http.task_owner import TaskOrPromise, TaskOwner
 from dqlite_py.lib.loop.client_context import CURRENT_CLIENT, ClientState
-from dqlite_py.lib.loop.deadlines import RequestDeadline
+from dqlite_py.lib.loop.deadlines import RequestDeadline, call_with_deadline
 from dqlite_py.lib.loop.promise import Promise
 
 CONTENT_TYPE = b"application/grpc"
@@ -179,6 +179,7 @@ class GrpcCallHost(Protocol):
 
     client: ClientState
     connection: H2Connection
+    deadline_timer: timeout.SharedDeadlineTimer
     owner: TaskOwner
     loop: asyncio.AbstractEventLoop
 
@@ -203,11 +204,10 @@ class GrpcCall(ABC):
     __slots__ = (
         "_assembler",
         "_budgeted_bytes",
-        "_deadline",
+        "_deadline_s",
         "_deadline_timer",
         "_drain_waiter",
         "_head",
-        "_headers_sent",
         "_host",
         "_method",
         "_request",
@@ -230,9 +230,9 @@ class GrpcCall(ABC):
         self._service = service
         self._stream = stream
         self._head = head
-        self._method = head.method or UNKNOWN_METHOD
-        if head.method is not None:
-            service.observer.calls_started[head.method.path] += 1
+        self._method = method = head.method or UNKNOWN_METHOD
+        if method is not UNKNOWN_METHOD:
+            service.observer.calls_started[method.path] += 1
         self._assembler: MessageAssembler | None = None  # for a request that spans frames
         self._request: bytes | None = None  # complete, but END_STREAM has not arrived
         self._budgeted_bytes = 0
@@ -242,21 +242,21 @@ class GrpcCall(ABC):
         self._work: TaskOrPromise | None = None  # the running handler
         # Set while the handler waits to send.
         self._drain_waiter: asyncio.Future[None] | None = None
-        self._headers_sent = False
         self._unsent_bytes = 0  # of a message whose length prefix is already sent
         # Single-request calls move this to the end of the request.
         self._started_s = stream.started_s
         self.ended = False  # the status is sent, or the client is gone
-        self._deadline: RequestDeadline | None = None
-        self._deadline_timer: asyncio.TimerHandle | None = None
-        if head.context.time_to_deadline_s is not None:
-            self._deadline_timer = host.loop.call_later(head.context.time_to_deadline_s, self._on_deadline)
-            self._deadline = RequestDeadline(head.context.time_to_deadline_s)
-            stream.timeout_s = head.context.time_to_deadline_s
-            if head.window is not None:
-                head.window.open_calls += 1
+        self._deadline_s: float | None = None  # in the time of the event loop
+        self._deadline_timer: asyncio.TimerHandle | None = None  # see ``watch_deadline``
+        if (timeout_s := head.context.time_to_deadline_s) is not None:
+            stream.timeout_s = timeout_s
+            self._deadline_s = deadline_s = stream.started_s + timeout_s
+            if deadline_s < host.deadline_timer.due_s:
+                host.deadline_timer.fire_at(deadline_s)
+            if (window := head.window) is not None:
+                window.open_calls += 1
                 service.backlog.open_calls += 1
-                self._served_before = head.window.served_calls
+                self._served_before = window.served_calls
 
     @property
     def path(self) -> str:
@@ -283,6 +283,14 @@ class GrpcCall(ABC):
             self._drain_waiter = None
             if not waiter.done():
                 waiter.set_result(None)
+
+    def watch_deadline(self) -> None:
+        """Fail the call if its deadline has passed, or else start its own timer; see ``SharedDeadlineTimer``."""
+        assert self._deadline_s is not None
+        if self._deadline_s <= self._host.loop.time():
+            self._on_deadline()
+        elif not self.ended:
+            self._deadline_timer = self._host.loop.call_at(self._deadline_s, self._on_deadline)
 
     # --- receiving requests -----------------------------------------------------------------------
 
@@ -389,10 +397,10 @@ class GrpcCall(ABC):
     async def _run(self, request: Any) -> None:
         """Run the handler, and end the call with a status whatever happens."""
         try:
-            if self._deadline is None:
+            if self._deadline_s is None:
                 await self._serve(request)
             else:
-                with self._deadline:
+                with RequestDeadline(self._deadline_s - self._host.loop.time()):
                     await self._serve(request)
         except asyncio.CancelledError:
             self.on_server_stopped()
@@ -404,7 +412,7 @@ class GrpcCall(ABC):
         """Run a streaming handler, then end the call with status OK."""
         await self._method.handler(request, self._send, self._head.context)
         if not self.ended:
-            if not self._headers_sent:
+            if not self._stream.has_response:
                 self._start_headers()
             self._send_status(Code.OK, "")
 
@@ -442,13 +450,13 @@ class GrpcCall(ABC):
         """Send one response of a stream, or a list of them; wait while the send queue is full."""
         if self.ended:
             raise asyncio.CancelledError
-        service, stream, connection = self._service, self._stream, self._host.connection
+        service, stream, sender = self._service, self._stream, self._host.connection.sender
         if type(message) is LazilyEncodedMessage:
             await self._send_lazy_message(message)
             service.observer.messages_sent[self._method.path] += 1
             return
         gzip = self._head.gzip
-        if not self._headers_sent:
+        if not stream.has_response:
             self._start_headers()
         count = 1
         if type(message) is list:
@@ -456,14 +464,17 @@ class GrpcCall(ABC):
             data = b"".join([frame_message(one, gzip=gzip) for one in message])
         else:
             data = message if type(message) is bytes else message.SerializeToString()
-            if len(data) < ZERO_COPY_MIN_BYTES or gzip:
-                data = frame_message(data, gzip=gzip)
+            if gzip:
+                data = frame_message(data, gzip=True)
+            elif len(data) < ZERO_COPY_MIN_BYTES:
+                data = MESSAGE_PREFIX.pack(0, len(data)) + data
             else:
-                connection.send_data(stream, MESSAGE_PREFIX.pack(0, len(data)), end=False)
-        connection.send_data(stream, data, end=False)
+                sender.send_data(stream, MESSAGE_PREFIX.pack(0, len(data)), end=False)
+        sender.send_data(stream, data, end=False)
         self._host.schedule_flush()
         service.observer.messages_sent[self._method.path] += count
-        await self._wait_until_drained()
+        if stream.queued_bytes:
+            await self._wait_until_drained()
 
     async def _send_lazy_message(self, message: LazilyEncodedMessage) -> None:
         """Send a large gRPC response, generating each part only when it is needed.
@@ -476,7 +487,7 @@ class GrpcCall(ABC):
             prefix = _prefix(message.size_bytes)
             self._unsent_bytes = message.size_bytes
             if not self.ended:
-                if not self._headers_sent:
+                if not self._stream.has_response:
                     self._start_headers()
                 self._host.connection.send_data(self._stream, prefix, end=False)
             async for part in parts:
@@ -496,7 +507,6 @@ class GrpcCall(ABC):
             await self._drain_waiter
 
     def _start_headers(self) -> None:
-        self._headers_sent = True
         connection = self._host.connection
         block = connection.encoder.encode(GZIP_RESPONSE_HEADERS if self._head.gzip else RESPONSE_HEADERS)
         connection.send_headers(self._stream, block, end=False)
@@ -538,7 +548,7 @@ class GrpcCall(ABC):
         if self._unsent_bytes:
             self._reset(code)
             return
-        fields = [*(() if self._headers_sent else RESPONSE_HEADERS), *_status_fields(code, text, reason)]
+        fields = [*(() if self._stream.has_response else RESPONSE_HEADERS), *_status_fields(code, text, reason)]
         if self._head.has_unknown_encoding:
             fields.append(ACCEPTED_ENCODINGS)
         connection = self._host.connection
@@ -570,12 +580,12 @@ class GrpcCall(ABC):
             service.budget.remove_holder(self)
             self._budgeted_bytes = 0
         if self._method is not UNKNOWN_METHOD:
-            now_s, head = self._host.loop.time(), self._head
+            now_s, head, stream = self._host.loop.time(), self._head, self._stream
             service.observer.on_call_finished(
                 self._method.path, code, now_s - self._started_s, head.context.client_address
             )
-            if head.window is not None and (timeout_s := head.context.time_to_deadline_s):
-                head.window.on_call_ended(code, now_s, now_s - self._stream.started_s, timeout_s, self._served_before)
+            if head.window is not None and (timeout_s := stream.timeout_s):
+                head.window.on_call_ended(code, now_s, now_s - stream.started_s, timeout_s, self._served_before)
 
 
 def _status_fields(code: Code, text: str, reason: str) -> list[tuple[bytes, bytes]]:
@@ -743,11 +753,12 @@ class UnaryCall(SingleRequestCall):
                 request = method.decode(message)
             except Exception:
                 request = self._decode(message)  # raises the proper GrpcError
-            if self._deadline is None:
+            if self._deadline_s is None:
                 work = method.handler(request, self._head.context)
             else:
-                with self._deadline:
-                    work = method.handler(request, self._head.context)
+                work = call_with_deadline(
+                    self._host.loop, self._deadline_s, method.handler, request, self._head.context
+                )
         except Exception as error:
             self._on_handler_error(error)
             return

@@ -96,15 +96,19 @@ class CallWindow:
                 self._resumed_s = now_s
             self._served_s = now_s
             self.served_calls += 1
-            if age_s < _QUICK_AGE * timeout_s:
-                self.limit += _GROWTH_PER_QUICK_SUCCESS if self.limit < _SMALL_LIMIT_CALLS else _GROWTH_PER_SUCCESS
-                self._trial_ends_s, self._backoff_ends_s, self._backoff_timeouts = math.inf, -math.inf, 0
-            else:
-                self.limit += _GROWTH_PER_SUCCESS
+            if self.limit < math.inf or self._backoff_timeouts:
+                self._raise_limit(is_quick=age_s < _QUICK_AGE * timeout_s)
         elif code in (Code.DEADLINE_EXCEEDED, Code.CANCELLED) and age_s >= _MIN_EXPIRED_AGE * timeout_s:
             self._on_expired(now_s, now_s - age_s, timeout_s, self.served_calls - served_before)
         if not self.open_calls and self.limit < math.inf:
             self._end_limit_after(_IDLE_STEPS, timeout_s / 4 / _IDLE_STEPS)
+
+    def _raise_limit(self, *, is_quick: bool) -> None:
+        if is_quick:
+            self.limit += _GROWTH_PER_QUICK_SUCCESS if self.limit < _SMALL_LIMIT_CALLS else _GROWTH_PER_SUCCESS
+            self._trial_ends_s, self._backoff_ends_s, self._backoff_timeouts = math.inf, -math.inf, 0
+        else:
+            self.limit += _GROWTH_PER_SUCCESS
 
     def _end_limit_after(self, steps: int, step_s: float) -> None:
         """End the limit unless a call arrives first.

@@ -15,7 +15,13 @@ from dqlite_py.lib.http.h2 import frames, settings
 from dqlite_py.lib.http.h2.framer import FrameParser
 from dqlite_py.lib.http.h2.frames import ErrorCode, H2ConnectionError, H2StreamError
 from dqlite_py.lib.http.h2.hpack import HeaderBlockError, HeaderDecoder, HeaderEncoder, HeaderListTooLarge
-from dqlite_py.lib.http.h2.request_head import HeaderFields, MalformedHeaders, RequestHead, RequestHeadParser
+from dqlite_py.lib.http.h2.request_head import (
+    NORMALIZERS,
+    HeaderFields,
+    MalformedHeaders,
+    RequestHead,
+    RequestHeadParser,
+)
 from dqlite_py.lib.http.h2.resets import ResetPolicy
 from dqlite_py.lib.http.h2.sender import FrameSender, H2Stream
 from dqlite_py.lib.http.h2.settings import SMALL_HEAD_BYTES, FrameRateLimiter, H2Limits, LargeHeadersBudget, PingPolicy
@@ -76,7 +82,7 @@ class H2Connection:
     def __init__(self, limits: H2Limits, handler: H2EventHandler, now_s: float) -> None:
         self._limits = limits
         self._handler = handler
-        self._decoder = HeaderDecoder(max_list_bytes=limits.max_header_list_bytes)
+        self._decoder = HeaderDecoder(max_list_bytes=limits.max_header_list_bytes, normalizers=NORMALIZERS)
         self.encoder = HeaderEncoder()
         self._heads = RequestHeadParser()
         self._large_heads = LargeHeadersBudget(limits.max_large_heads_bytes)
@@ -388,14 +394,9 @@ class H2Connection:
         The block is always decoded, even for a closed stream, because the HPACK table belongs to
         the connection.
         """
-        fields: HeaderFields | None = self._decoder.block_cache.get(block)
-        if fields is not None and stream_id == self.last_stream_id + 2 and depends_on is None:
-            self.last_stream_id = stream_id  # the common case
-            self._open(stream_id, fields, ended=ended)
-            return
+        fields: HeaderFields | None = None
         try:
-            if fields is None:
-                fields = self._decoder.decode(block)
+            fields = self._decoder.decode(block)
         except HeaderListTooLarge as error:
             # A moderate excess only resets the stream, below, once the stream's state is known.
             if error.size_bytes > HEADER_BOMB_FACTOR * error.max_bytes:
@@ -403,21 +404,37 @@ class H2Connection:
         except HeaderBlockError as error:
             raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
         stream = self.streams.get(stream_id)
-        if stream is None:
-            if stream_id <= self.last_stream_id:
-                self._on_unknown_stream(stream_id, "HEADERS")
-                return
+        if stream_id > self.last_stream_id:
             if stream_id > self.last_stream_id + 2:
                 self._history.record_skipped(self.last_stream_id + 1, stream_id)
             self.last_stream_id = stream_id
+        elif stream is None:
+            self._on_unknown_stream(stream_id, "HEADERS")
+            return
         if fields is None:
             raise H2StreamError(stream_id, ErrorCode.ENHANCE_YOUR_CALM, "too many header fields")
         if depends_on == stream_id:
             raise H2StreamError(stream_id, ErrorCode.PROTOCOL_ERROR, "a stream depends on itself")
-        if stream is None:
-            self._open(stream_id, fields, ended=ended)
-        else:
+        if stream is not None:
             self._trailers(stream, fields, ended=ended)
+            return
+        if self._refuse_after is not None:
+            raise H2StreamError(stream_id, ErrorCode.REFUSED_STREAM, "the server is shutting down")
+        if len(self.streams) >= self._limits.max_concurrent_streams:
+            raise H2StreamError(stream_id, ErrorCode.REFUSED_STREAM, "too many streams")
+        try:
+            head = self._heads.cache.get(fields) or self._heads.parse(fields)
+        except MalformedHeaders as error:
+            raise H2StreamError(stream_id, ErrorCode.PROTOCOL_ERROR, str(error)) from None
+        if head.size_bytes > SMALL_HEAD_BYTES:
+            self._large_heads.admit(stream_id, head.size_bytes, self.streams)
+        window_bytes = self._limits.stream_window_bytes
+        stream = H2Stream(stream_id, head, self.last_received_s, window_bytes, self.sender.initial_stream_window)
+        if ended:
+            stream.check_content_length(ended=True)
+            stream.remote_ended = True
+        self.streams[stream_id] = stream
+        self._handler.on_request(stream)
 
     def on_priority(self, stream_id: int, depends_on: int) -> None:
         """Validate a PRIORITY frame, and otherwise ignore it."""
@@ -531,25 +548,6 @@ class H2Connection:
         self.sender.send_control_frame(frames.encode_rst_stream(violation.stream_id, violation.code))
 
     # --- streams ---
-
-    def _open(self, stream_id: int, fields: HeaderFields, *, ended: bool) -> None:
-        if self._refuse_after is not None and stream_id > self._refuse_after:
-            raise H2StreamError(stream_id, ErrorCode.REFUSED_STREAM, "the server is shutting down")
-        if len(self.streams) >= self._limits.max_concurrent_streams:
-            raise H2StreamError(stream_id, ErrorCode.REFUSED_STREAM, "too many streams")
-        try:
-            head = self._heads.cache.get(fields) or self._heads.parse(fields)
-        except MalformedHeaders as error:
-            raise H2StreamError(stream_id, ErrorCode.PROTOCOL_ERROR, str(error)) from None
-        if head.size_bytes > SMALL_HEAD_BYTES:
-            self._large_heads.admit(stream_id, head.size_bytes, self.streams)
-        window_bytes = self._limits.stream_window_bytes
-        stream = H2Stream(stream_id, head, self.last_received_s, window_bytes, self.sender.initial_stream_window)
-        if ended:
-            stream.check_content_length(ended=True)
-            stream.remote_ended = True
-        self.streams[stream_id] = stream
-        self._handler.on_request(stream)
 
     def _trailers(self, stream: H2Stream, fields: HeaderFields, *, ended: bool) -> None:
         if stream.remote_ended:

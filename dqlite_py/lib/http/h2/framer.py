@@ -6,11 +6,23 @@ The parser knows nothing about stream states; those belong to its ``FrameReceive
 from __future__ import annotations
 
 from collections.abc import Callable
+from struct import Struct
 from typing import Protocol
 
 from dqlite_py.lib.http.h2 import frames
-from dqlite_py.lib.http.h2.frames import ErrorCode, H2ConnectionError, H2StreamError
+from dqlite_py.lib.http.h2.frames import (
+    DEFAULT_FRAME_BYTES,
+    FRAME_HEADER_BYTES,
+    STREAM_ID_MASK,
+    ErrorCode,
+    H2ConnectionError,
+    H2StreamError,
+)
 from dqlite_py.lib.http.h2.settings import H2Limits
+
+_unpack_header = Struct(">BHHL").unpack_from  # like ``frames.FRAME_HEADER``, with the type and flags as one number
+_COMPLETE_HEADERS = frames.HEADERS << 8 | frames.END_HEADERS
+_FINAL_DATA = frames.DATA << 8 | frames.END_STREAM
 
 
 class FrameReceiver(Protocol):
@@ -115,41 +127,38 @@ class FrameParser:
         """Process every complete frame; raise H2ConnectionError at the first connection error."""
         if self._buffer:
             data = self._buffer + data
-        if not self._has_preface and not self._check_preface(data):
-            self._buffer, self.is_mid_frame = data, True
-            return
-        begin = start = 0 if self._has_preface else len(frames.PREFACE)
-        self._has_preface = True
-        unpack, size, readers = frames.FRAME_HEADER.unpack_from, len(data), self._readers
-        receiver = self._receiver
-        while size - start >= frames.FRAME_HEADER_BYTES:
-            high, low, kind, flags, stream_id = unpack(data, start)
-            length = high << 16 | low
-            if length > frames.DEFAULT_FRAME_BYTES:
+        begin = 0
+        if not self._has_preface:
+            if not self._check_preface(data):
+                self._buffer, self.is_mid_frame = data, True
+                return
+            begin, self._has_preface = len(frames.PREFACE), True
+        start, size = begin, len(data)
+        while (payload_at := start + FRAME_HEADER_BYTES) <= size:
+            length_high, length, kind_and_flags, stream_id = _unpack_header(data, start)
+            if length_high or length > DEFAULT_FRAME_BYTES:
                 raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "a frame is too large")
-            payload_at = start + frames.FRAME_HEADER_BYTES
-            if payload_at + length > size:
+            if (end := payload_at + length) > size:
                 break
-            start = payload_at + length
-            stream_id &= frames.STREAM_ID_MASK
+            start, payload = end, data[payload_at:end]
+            stream_id &= STREAM_ID_MASK
             if self._block is not None or not self.has_peer_settings:
-                self._check_frame_order(kind, flags, stream_id)
-            payload = data[payload_at:start]
+                self._check_frame_order(kind_and_flags >> 8, kind_and_flags & 0xFF, stream_id)
             try:
                 # The most common frames come first; they need no further checks here.
-                if kind == frames.HEADERS and flags == frames.END_HEADERS and stream_id & 1:
-                    receiver.on_headers(stream_id, payload, depends_on=None, ended=False)
-                elif kind == frames.DATA and flags == frames.END_STREAM and stream_id:
-                    receiver.on_data(stream_id, payload, flow_bytes=length, ended=True)
-                elif kind < len(readers):
-                    readers[kind](flags, stream_id, payload)
+                if kind_and_flags == _COMPLETE_HEADERS and stream_id & 1:
+                    self._receiver.on_headers(stream_id, payload, depends_on=None, ended=False)
+                elif kind_and_flags == _FINAL_DATA and stream_id:
+                    self._receiver.on_data(stream_id, payload, flow_bytes=length, ended=True)
+                elif (kind := kind_and_flags >> 8) < len(self._readers):
+                    self._readers[kind](kind_and_flags & 0xFF, stream_id, payload)
                 else:
-                    receiver.on_ignored_frame()
+                    self._receiver.on_ignored_frame()
             except H2StreamError as violation:
                 self._receiver.on_stream_error(violation)
-        self._buffer = data[start:]
+        self._buffer = data[start:] if start < size else b""
         self.made_progress = start > begin and self._block is None
-        self.is_mid_frame = bool(self._buffer) or self._block is not None
+        self.is_mid_frame = start < size or self._block is not None
 
     def _check_preface(self, data: bytes) -> bool:
         """Return whether the preface is complete; raise H2ConnectionError if it is wrong."""
@@ -258,7 +267,7 @@ class FrameParser:
     def _window_update(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
             raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE with an invalid length")
-        increment = frames.UINT32.unpack(payload)[0] & frames.STREAM_ID_MASK
+        increment = frames.UINT32.unpack(payload)[0] & STREAM_ID_MASK
         if not increment:
             reason = "WINDOW_UPDATE with an increment of 0"
             if not stream_id:
@@ -269,7 +278,7 @@ class FrameParser:
 
 def _read_stream_id(payload: bytes) -> int:
     """Return the stream id at the start of a payload."""
-    number: int = frames.UINT32.unpack_from(payload)[0] & frames.STREAM_ID_MASK
+    number: int = frames.UINT32.unpack_from(payload)[0] & STREAM_ID_MASK
     return number
 
 

@@ -11,7 +11,7 @@ cached across connections.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from dqlite_py.lib.http.h2 import huffman
@@ -130,6 +130,7 @@ class HeaderDecoder:
         "_entries",
         "_limit_bytes",
         "_list_max_bytes",
+        "_normalizers",
         "_sizes",
         "_string_cache",
         "_table_bytes",
@@ -137,14 +138,21 @@ class HeaderDecoder:
     )
 
     def __init__(
-        self, max_table_bytes: int = DEFAULT_TABLE_BYTES, max_list_bytes: int = DEFAULT_HEADER_LIST_BYTES
+        self,
+        max_table_bytes: int = DEFAULT_TABLE_BYTES,
+        max_list_bytes: int = DEFAULT_HEADER_LIST_BYTES,
+        normalizers: Mapping[bytes, Callable[[bytes], bytes]] | None = None,
     ) -> None:
         """Start with an empty dynamic table.
 
         ``max_table_bytes`` limits the dynamic table; it is 4096 unless both sides agreed on
         SETTINGS_HEADER_TABLE_SIZE before the first block. ``max_list_bytes`` limits a header list,
         in which each field counts as its name, its value and 32 bytes.
+
+        ``normalizers`` has functions by field name, whose results replace the values of those fields.
+        They must preserve the length, by which both sides evict table entries.
         """
+        self._normalizers = normalizers or {}
         self._limit_bytes = max_table_bytes
         # The table grows beyond the default only after a size update (RFC 7541 section 4.2).
         self._capacity_bytes = min(max_table_bytes, DEFAULT_TABLE_BYTES)
@@ -162,42 +170,37 @@ class HeaderDecoder:
         invalid; the decoder is unusable afterwards. Raises HeaderListTooLarge if the list exceeds
         its limit; the dynamic table is still updated, and fields beyond the limit are never stored.
         """
-        cached = self.block_cache.get(block)
-        if cached is not None:
-            return cached
+        decoded = self.block_cache.get(block)
+        if decoded is not None:
+            return decoded
+        entries, sizes, available_bytes = self._entries, self._sizes, self._list_max_bytes
+        fields: list[HeaderField] = []
+        end = len(block)
         try:
-            return self._decode(block)
+            position = self._size_updates(block) if end and 0x20 <= block[0] < 0x40 else 0
+            unchanged = position == 0
+            while position < end:
+                octet = block[position]
+                position += 1
+                if octet > 0x80:
+                    index = octet - 0x80
+                    if index == 0x7F:
+                        index, position = _decode_integer(block, position, 0x7F)
+                    field = entries[index]
+                    available_bytes -= sizes[index]
+                else:
+                    field, position = self._literal(block, position, octet)
+                    size_bytes = len(field[0]) + len(field[1]) + ENTRY_OVERHEAD_BYTES
+                    available_bytes -= size_bytes
+                    if octet >= 0x40:
+                        unchanged = False
+                        self._insert(field, size_bytes)
+                if available_bytes >= 0:
+                    fields.append(field)
         except IndexError:
             raise HeaderBlockError("the header block is truncated, or an index is out of range") from None
         except huffman.HuffmanError as error:
             raise HeaderBlockError(str(error)) from None
-
-    def _decode(self, block: bytes) -> tuple[HeaderField, ...]:
-        entries = self._entries
-        sizes = self._sizes
-        available_bytes = self._list_max_bytes
-        fields: list[HeaderField] = []
-        position = self._size_updates(block)
-        unchanged = position == 0
-        end = len(block)
-        while position < end:
-            octet = block[position]
-            position += 1
-            if octet > 0x80:
-                index = octet & 0x7F
-                if index == 0x7F:
-                    index, position = _decode_integer(block, position, 0x7F)
-                field = entries[index]
-                available_bytes -= sizes[index]
-            else:
-                field, position = self._literal(block, position, octet)
-                size_bytes = len(field[0]) + len(field[1]) + ENTRY_OVERHEAD_BYTES
-                available_bytes -= size_bytes
-                if octet >= 0x40:
-                    unchanged = False
-                    self._insert(field, size_bytes)
-            if available_bytes >= 0:
-                fields.append(field)
         if available_bytes < 0:
             raise HeaderListTooLarge(self._list_max_bytes - available_bytes, self._list_max_bytes)
         decoded = tuple(fields)
@@ -242,6 +245,8 @@ class HeaderDecoder:
         else:
             name, position = self._string(block, position)
         value, position = self._string(block, position)
+        if name in self._normalizers:
+            value = self._normalizers[name](value)
         return (name, value), position
 
     def _string(self, block: bytes, position: int) -> tuple[bytes, int]:

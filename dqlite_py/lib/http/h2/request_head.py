@@ -16,7 +16,6 @@ _CONNECTION_SPECIFIC = frozenset({b"connection", b"proxy-connection", b"keep-ali
 _NAME = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+")
 _BAD_VALUE = re.compile(rb"[\x00\r\n]|^[ \t]|[ \t]$")
 _DIGITS = re.compile(rb"[0-9]{1,19}")
-_LONG_TIMEOUT = re.compile(rb"[1-9][0-9]{5,7}u")  # 0.1 to 100 s, in microseconds
 
 # Limits of the caches of valid input: about 500 kB per connection at most.
 MAX_CACHED_HEADS = 64
@@ -60,7 +59,6 @@ class RequestHeadParser:
 
     def parse(self, fields: HeaderFields) -> RequestHead:
         """Validate and parse a request's header fields; raise MalformedHeaders if invalid."""
-        fields = _round_grpc_timeout(fields)
         head = self.cache.get(fields)
         if head is None:
             head = self._check(fields)
@@ -118,18 +116,19 @@ class RequestHeadParser:
             valid.add(pair)
 
 
-def _round_grpc_timeout(fields: HeaderFields) -> HeaderFields:
-    """Round a ``grpc-timeout`` of 0.1 to 100 s in microseconds up to three significant digits.
+def _round_grpc_timeout(value: bytes) -> bytes:
+    """Round a ``grpc-timeout`` of at least 0.1 s in microseconds up, by turning all digits but three into nines.
 
     grpc-go sends the remaining time, so no two of its requests would have equal headers and share a
     ``RequestHead``.
     """
-    for at, (name, value) in enumerate(fields):
-        if name == b"grpc-timeout" and _LONG_TIMEOUT.fullmatch(value):
-            step_ms = 10 ** (len(value) - len(b"100000u"))
-            steps = -(-int(value[:-1]) // (step_ms * 1000))
-            return (*fields[:at], (name, b"%dm" % (steps * step_ms)), *fields[at + 1 :])
-    return fields
+    digits = value[:-1]
+    if value[-1:] == b"u" and len(digits) > 5 and digits >= b"1" and digits.isdigit():
+        return digits[:3].ljust(len(digits), b"9") + b"u"
+    return value
+
+
+NORMALIZERS = {b"grpc-timeout": _round_grpc_timeout}  # for the ``HeaderDecoder``
 
 
 def _head(pseudo: dict[bytes, bytes], regular: HeaderFields, size_bytes: int) -> RequestHead:

@@ -135,12 +135,7 @@ class FrameSender:
 
     def data_to_send(self) -> bytes:
         """Return and clear the encoded frames that must be written to the socket."""
-        out = self._out
-        if not out:
-            return b""
-        joined = out[0] if len(out) == 1 else b"".join(out)
-        out.clear()
-        self.encoded_bytes = 0
+        joined, self._out, self.encoded_bytes = b"".join(self._out), [], 0
         return joined
 
     def send_headers(self, stream: H2Stream, block: bytes, *, end: bool) -> None:
@@ -197,8 +192,8 @@ class FrameSender:
             stream.send_window -= length
             self.connection_window -= length
             self._pings.has_sent_data = True
-            idle = self._empty_frames
-            idle.tokens = min(idle.max_tokens, idle.tokens + WINDOW_UPDATES_PER_DATA_FRAME)
+            if (idle := self._empty_frames).tokens <= idle.max_tokens - WINDOW_UPDATES_PER_DATA_FRAME:
+                idle.tokens += WINDOW_UPDATES_PER_DATA_FRAME
             return
         self.send_chunked_response(stream, head, (payload,), trailers)
 
@@ -216,8 +211,8 @@ class FrameSender:
         if admits:
             self.connection_window -= length
             self._pings.has_sent_data = True
-            idle = self._empty_frames
-            idle.tokens = min(idle.max_tokens, idle.tokens + WINDOW_UPDATES_PER_DATA_FRAME)
+            if (idle := self._empty_frames).tokens <= idle.max_tokens - WINDOW_UPDATES_PER_DATA_FRAME:
+                idle.tokens += WINDOW_UPDATES_PER_DATA_FRAME
         return admits
 
     def send_chunked_response(self, stream: H2Stream, head: bytes, chunks: Iterable[bytes], trailers: bytes) -> None:
@@ -362,5 +357,5 @@ class FrameSender:
         stream.send_window -= length
         self.connection_window -= length
         self._pings.has_sent_data = True
-        idle = self._empty_frames
-        idle.tokens = min(idle.max_tokens, idle.tokens + WINDOW_UPDATES_PER_DATA_FRAME)
+        if (idle := self._empty_frames).tokens <= idle.max_tokens - WINDOW_UPDATES_PER_DATA_FRAME:
+            idle.tokens += WINDOW_UPDATES_PER_DATA_FRAME
