@@ -7,7 +7,6 @@ revocation reaches running operations like any other change of users.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import hmac
 import math
 import re
@@ -19,7 +18,7 @@ from dqlite_py.errors import RequestTimeout
 from dqlite_py.etcd.auth.cache import AuthCache
 from dqlite_py.etcd.auth.refusals import BearerTokenNotFound, InvalidAuthToken, TokenDescriptionTooLong
 from dqlite_py.etcd.auth.state import AuthState, Caller
-from dqlite_py.etcd.auth.tokens import AuthCommands, TokenProvider
+from dqlite_py.etcd.auth.tokens import AuthCommands, TokenProvider, hash_token
 from dqlite_py.lib.seams import Random
 from dqlite_py.pb import bearer_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort
@@ -86,15 +85,22 @@ class BearerTokens:
         parsed = _TOKEN_PATTERN.fullmatch(token)
         if parsed is None:
             return await self._login_tokens.identify_caller(token)
-        token_id, state = parsed[1], await self._auth_cache.committed_state()
-        if token_id not in state.bearer_tokens:
+        state = await self._auth_cache.committed_state()
+        if parsed[1] not in state.bearer_tokens:
             state = await self._linearizable_state()
-        stored = state.bearer_tokens.get(token_id)
-        if stored is None or not hmac.compare_digest(stored.sha256, _sha256(token)):
+        if (caller := self.known_caller(token, state)) is None:
             raise InvalidAuthToken
-        if 0 < stored.expires_s <= self._wall_s():
-            raise InvalidAuthToken
-        return Caller(stored.user, state.revision, token_id)
+        return caller
+
+    def known_caller(self, token: str, state: AuthState) -> Caller | None:
+        """Return the user of a bearer token that is valid in ``state``, or of a known login token; or else None."""
+        parsed = _TOKEN_PATTERN.fullmatch(token)
+        if parsed is None:
+            return self._login_tokens.known_caller(token, state)
+        stored = state.bearer_tokens.get(parsed[1])
+        if stored is None or not hmac.compare_digest(stored.sha256, hash_token(token)):
+            return None
+        return None if 0 < stored.expires_s <= self._wall_s() else Caller(stored.user, state.revision, parsed[1])
 
     async def issue(self, request: pb.IssueTokenRequest, caller: Caller | None) -> pb.IssueTokenResponse:
         """Generate a token on this member, and return it once its hash is committed.
@@ -112,7 +118,7 @@ class BearerTokens:
             expires_s=request.ttl_s and math.ceil(now_s) + request.ttl_s,
         )
         token = f"dqlite_{info.id}_{self._random.randbytes(_SECRET_BYTES).hex()}"
-        await self._commands.change_users_or_roles(pb.StoreTokenRequest(info=info, sha256=_sha256(token)), caller)
+        await self._commands.change_users_or_roles(pb.StoreTokenRequest(info=info, sha256=hash_token(token)), caller)
         return pb.IssueTokenResponse(info=info, token=token)
 
     async def list_tokens(self, _request: pb.ListTokensRequest, caller: Caller | None) -> pb.ListTokensResponse:
@@ -141,7 +147,3 @@ class BearerTokens:
     async def _linearizable_state(self) -> AuthState:
         await self._replica.read_barrier()
         return await self._auth_cache.committed_state()
-
-
-def _sha256(token: str) -> bytes:
-    return hashlib.sha256(token.encode()).digest()

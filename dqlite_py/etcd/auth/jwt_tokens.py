@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -18,7 +19,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from dqlite_py.etcd.auth.refusals import InvalidAuthToken, VerifyOnlyKey
-from dqlite_py.etcd.auth.state import Caller
+from dqlite_py.etcd.auth.state import AuthState, Caller
+from dqlite_py.etcd.auth.tokens import hash_token
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +30,7 @@ _KEY_TYPES: dict[str, tuple[type, type]] = {
     "ES": (ec.EllipticCurvePrivateKey, ec.EllipticCurvePublicKey),
     "Ed": (ed25519.Ed25519PrivateKey, ed25519.Ed25519PublicKey),
 }
+MAX_VERIFIED_TOKENS = 4096  # about 1.5 MB
 # RFC 7518, section 3.4. PyJWT checks the curve itself only since 2.11.
 _CURVES = {"ES256": "secp256r1", "ES384": "secp384r1", "ES512": "secp521r1"}
 
@@ -62,6 +65,7 @@ class JwtTokens:
         self._method, self._sign_key, self._verify_key = keys
         self._ttl_s = ttl_s
         self._wall_s = wall_s
+        self._verified: dict[bytes, tuple[Caller, float]] = {}  # with the expiry, by the token's hash
 
     async def issue_token(self, caller: Caller) -> str:
         """Return a new token. Raises VerifyOnlyKey if there is no private key."""
@@ -75,6 +79,8 @@ class JwtTokens:
 
         Raises InvalidAuthToken.
         """
+        if (caller := self.known_caller(token, None)) is not None:
+            return caller
         try:
             claims: dict[str, Any] = jwt.decode(
                 token,
@@ -89,11 +95,19 @@ class JwtTokens:
         name, revision = claims.get("username"), _finite_number(claims.get("revision"))
         if not isinstance(name, str) or revision is None:
             raise InvalidAuthToken
-        if "exp" in claims:
-            end_s = _finite_number(claims["exp"])
-            if end_s is None or self._wall_s() >= end_s:
-                raise InvalidAuthToken
-        return Caller(name, int(revision))
+        end_s = _finite_number(claims["exp"]) if "exp" in claims else math.inf
+        if end_s is None or self._wall_s() >= end_s:
+            raise InvalidAuthToken
+        if len(self._verified) >= MAX_VERIFIED_TOKENS:
+            self._verified.clear()
+        caller = Caller(name, int(revision))
+        self._verified[hash_token(token)] = caller, end_s
+        return caller
+
+    def known_caller(self, token: str, _state: AuthState | None) -> Caller | None:
+        """Return the user of a token that was verified before and has not expired, or else None."""
+        caller, end_s = self._verified.get(hash_token(token), (None, 0.0))
+        return caller if self._wall_s() < end_s else None
 
     async def run(self) -> None:
         """Wait until cancelled; JWTs need no background work."""

@@ -81,10 +81,21 @@ class AuthService:
         state = await self.cache.committed_state()
         if not state.enabled:
             return None
-        for key in TOKEN_METADATA_KEYS:
-            token = metadata.get(key)
-            if token is not None:
-                return await self._tokens.identify_caller(_strip_bearer(token))
+        token = _token_in(metadata)
+        if token is None:
+            return self.known_caller(metadata, certificate_name)
+        if isinstance(token, bytes):
+            raise refusals.InvalidAuthToken
+        return await self._tokens.identify_caller(token)
+
+    def known_caller(self, metadata: Mapping[str, str | bytes], certificate_name: str | None) -> Caller | None:
+        """Return the user of a request if it can be identified without waiting. After None, use ``identify_caller``."""
+        state = self.cache.fresh_state
+        if state is None or not state.enabled:
+            return None
+        token = _token_in(metadata)
+        if token is not None:
+            return None if isinstance(token, bytes) else self._tokens.known_caller(token, state)
         name = self.certificate_user(metadata, certificate_name)
         return None if name is None else Caller(name, state.revision)
 
@@ -256,9 +267,10 @@ class AuthService:
         return await (self.cache.committed_state() if self._replica.is_leader else self.linearizable_state())
 
 
-def _strip_bearer(token: str | bytes) -> str:
-    if isinstance(token, bytes):
-        raise refusals.InvalidAuthToken
-    if token[: len(BEARER_PREFIX)].lower() == BEARER_PREFIX:
-        return token[len(BEARER_PREFIX) :].strip()
-    return token
+def _token_in(metadata: Mapping[str, str | bytes]) -> str | bytes | None:
+    """Return a request's token without the prefix "Bearer". It is bytes if it is not UTF-8."""
+    for key in TOKEN_METADATA_KEYS:
+        if (token := metadata.get(key)) is not None:
+            is_prefixed = isinstance(token, str) and token[: len(BEARER_PREFIX)].lower() == BEARER_PREFIX
+            return token[len(BEARER_PREFIX) :].strip() if is_prefixed else token
+    return None

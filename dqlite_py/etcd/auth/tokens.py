@@ -12,13 +12,14 @@ import hashlib
 import logging
 import string
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, NamedTuple, Protocol
+from dataclasses import dataclass
+from typing import Any, Protocol
 
 from dqlite_py import errors
 from dqlite_py.etcd.auth import tables
 from dqlite_py.etcd.auth.cache import AuthCache
 from dqlite_py.etcd.auth.refusals import InvalidAuthToken
-from dqlite_py.etcd.auth.state import Caller
+from dqlite_py.etcd.auth.state import AuthState, Caller
 from dqlite_py.lib.loop.client_context import bypass_backpressure
 from dqlite_py.lib.seams import Random
 from dqlite_py.replica.contract import ReplicaPort
@@ -48,6 +49,9 @@ class TokenProvider(Protocol):
     async def identify_caller(self, token: str) -> Caller:
         """Return the user that the token belongs to. Raises InvalidAuthToken."""
 
+    def known_caller(self, token: str, state: AuthState) -> Caller | None:
+        """Return the token's user if memory alone proves it valid in the committed ``state``, or else None."""
+
     async def run(self) -> None:
         """Run the provider's background work, such as deleting expired tokens, until cancelled."""
 
@@ -72,7 +76,8 @@ class AuthCommands(Protocol):
         """Delete expired login tokens through the Raft log. Only the leader may call this."""
 
 
-class _CachedToken(NamedTuple):
+@dataclass(slots=True)
+class _CachedToken:
     user: str
     version: bytes  # of the auth state in which the token's row existed
     used_s: float
@@ -117,7 +122,7 @@ class SimpleTokens:
             string.ascii_letters[self._random.randrange(0, len(string.ascii_letters))]
             for _ in range(TOKEN_LETTER_COUNT)
         )
-        await self._commands.store_token_hash(caller, _sha256(letters))
+        await self._commands.store_token_hash(caller, hash_token(letters))
         return f"{letters}.{self._replica.applied_index}"
 
     async def identify_caller(self, token: str) -> Caller:
@@ -126,30 +131,36 @@ class SimpleTokens:
         The token ends with the Raft log index at which it was issued. If this member has not
         applied that index yet, it catches up before it looks the token up.
         """
-        letters, _, index = token.partition(".")
-        sha256 = _sha256(letters)
         state = await self._auth_cache.committed_state()
+        if (caller := self.known_caller(token, state)) is not None:
+            return caller
+        letters, _, index = token.partition(".")
+        sha256, now_s = hash_token(letters), self._now_s()
+        if index.isdecimal() and int(index[:20]) > self._replica.applied_index:
+            await self._replica.read_barrier()
+            state = await self._auth_cache.committed_state()
+        # Cache the token under the state from before the read, because a concurrent change of
+        # users may have invalidated it.
+        with bypass_backpressure():
+            user = await self._replica.read_committed(lambda session: tables.token_user(session, sha256))
+        if user is None or user not in state.users:
+            self._cached.pop(sha256, None)
+            raise InvalidAuthToken
+        if len(self._cached) >= MAX_CACHED_TOKENS:
+            self._cached.clear()
+        self._cached[sha256] = _CachedToken(user, state.version, now_s)
+        self._used.add(sha256)
+        return Caller(user, state.revision)
+
+    def known_caller(self, token: str, state: AuthState) -> Caller | None:
+        """Return the user of a token that was looked up in this ``state`` and used within its TTL, or else None."""
+        sha256 = hash_token(token.partition(".")[0])
         cached, now_s = self._cached.get(sha256), self._now_s()
-        if cached is None or cached.version != state.version or self._is_idle(cached, now_s):
-            if index.isdecimal() and int(index[:20]) > self._replica.applied_index:
-                await self._replica.read_barrier()
-                state = await self._auth_cache.committed_state()
-            # Cache the token under the state from before the read, because a concurrent change of
-            # users may have invalidated it.
-            with bypass_backpressure():
-                user = await self._replica.read_committed(lambda session: tables.token_user(session, sha256))
-            if user is None or user not in state.users:
-                self._cached.pop(sha256, None)
-                raise InvalidAuthToken
-            cached = _CachedToken(user, state.version, now_s)
-            if len(self._cached) >= MAX_CACHED_TOKENS:
-                self._cached.clear()
-        self._cached[sha256] = cached._replace(used_s=now_s)
+        if cached is None or cached.version != state.version or now_s - cached.used_s >= self._ttl_s:
+            return None
+        cached.used_s = now_s
         self._used.add(sha256)
         return Caller(cached.user, state.revision)
-
-    def _is_idle(self, cached: _CachedToken, now_s: float) -> bool:
-        return now_s - cached.used_s >= self._ttl_s
 
     # --- expiry -----------------------------------------------------------------------------------
     async def run(self) -> None:
@@ -214,5 +225,6 @@ class SimpleTokens:
         return self._now_s() + self._ttl_s + self._report_interval_s  # reports may be a period late
 
 
-def _sha256(letters: str) -> bytes:
-    return hashlib.sha256(letters.encode("utf-8", "surrogateescape")).digest()
+def hash_token(text: str) -> bytes:
+    """Return the SHA-256 hash of a token or of its secret part."""
+    return hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()

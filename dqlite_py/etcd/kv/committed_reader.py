@@ -154,7 +154,7 @@ class PointReadBatcher:
         that error. In the following cases the promise fails with InlineReadUnavailable, and the
         caller must repeat the read on a reader thread:
 
-        - Authentication is on. This method does not check permissions.
+        - The cached users and roles are stale. Otherwise ``query`` can check permissions against them.
         - The database is briefly unreadable, or the values are large.
         - ``client`` has too many unread responses.
 
@@ -199,7 +199,7 @@ class PointReadBatcher:
     def _resolve_batch(self, batch: Sequence[_PendingRead]) -> None:
         machine = self._machine
         try:
-            if not (machine.has_schema and machine.auth.is_auth_disabled):
+            if not machine.has_schema or machine.auth.fresh_state is None:
                 raise InlineReadUnavailable
             # Sample the revision before the read transaction begins, so that it has all its rows.
             results = self._replica.read_inline(partial(self._execute, batch, machine.revision))

@@ -88,9 +88,9 @@ class KvService:
         machine = self._machine
         local = request.serializable and machine.has_schema
         barrier = None if local else self._read_barrier()
-        if request.range_end or not machine.auth.is_auth_disabled:
+        if request.range_end:
             return self._range(request, caller, barrier)
-        query = partial(ranges.execute_range, request)
+        query = partial(self._read_key, request, caller)
         promise: Promise[rpc_pb2.RangeResponse] = Promise()
         promise.retry_on((InlineReadUnavailable,), partial(self._range, request, caller, inline=False))
         if barrier is None:
@@ -101,6 +101,14 @@ class KvService:
             return self._range(request, caller, barrier)
         return promise
 
+    def _read_key(
+        self, request: rpc_pb2.RangeRequest, caller: Caller | None, view: RevisionView
+    ) -> rpc_pb2.RangeResponse:
+        """Authorize and run a point read. It runs on the event loop, so permissions cannot change meanwhile."""
+        if (state := self._machine.auth.state).enabled:
+            permissions.authorize_range(state, caller, request)
+        return ranges.execute_range(request, view)
+
     def _on_barrier(
         self, query: Callable[[RevisionView], T], promise: Promise[T], client: object | None, barrier: Promise[None]
     ) -> None:
@@ -109,7 +117,7 @@ class KvService:
         The read is queued for execution. If the barrier failed, ``promise`` fails with the same
         error.
         """
-        error = barrier.exception()
+        error = barrier.error
         if error is None:
             self._point_reads.read(query, promise, client)
         elif not promise.done():

@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 from dqlite_py.errors import InvalidClientApiVersion, NoLeader, NotSupportedForLearner
@@ -27,6 +28,8 @@ from dqlite_py.etcd.auth.service import TOKEN_METADATA_KEYS, AuthService
 from dqlite_py.etcd.auth.state import ANONYMOUS_CALLER, AuthState, Caller
 from dqlite_py.etcd.auth.strangers import Strangers
 from dqlite_py.etcd.auth.stream_login import StreamLogin
+from dqlite_py.lib.http.grpc.service import Attempt
+from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.pb.rpc_pb2 import RangeRequest
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.server.api.audit import CURRENT_TRAIL, CallAuditor, needs_audit_trail, with_audit
@@ -41,6 +44,7 @@ from dqlite_py.server.api.routes import (
 )
 
 T = TypeVar("T")
+_Begun = tuple[CallContext, Awaitable[Any]]  # the context with which a handler was called, and its result
 
 UNKNOWN_API_VERSION = "unknown"  # etcd's label for a client that sends no version
 # Clients choose the label, so any further versions are counted together as "other".
@@ -72,6 +76,7 @@ class AccessGate:
         self._is_stranger = self._strangers.is_stranger
         self._replica = replica
         self._leader_monitor = _LeaderMonitor(self._has_leader, election_timeout_s)
+        self._audited_paths: set[str] = set()  # whose calls set ``CURRENT_TRAIL``
         self.unary_calls_by_api_version: Counter[str] = Counter()
         self.streams_by_api_version: Counter[str] = Counter()
 
@@ -128,6 +133,7 @@ class AccessGate:
         admitted = self._guard_unary(route) if route.kind is MethodKind.UNARY else self._guard_stream(route)
         if not needs_audit_trail(route):
             return admitted
+        self._audited_paths.add(route.path)
         return with_audit(route, admitted, self._auth.audit, self._auth.cache)
 
     def _new_trail(self, path: str, call: CallContext) -> CallAuditor:
@@ -158,33 +164,45 @@ class AccessGate:
         handler, access, learner_serves = route.handler, route.access, route.allowed_on_learner
         replica, auth_cache, versions = (self._replica, self._auth.cache, self.unary_calls_by_api_version)
         is_unchecked, is_strict = access in {Access.PUBLIC, Access.DELEGATED}, access is Access.ROOT_GATE_ONLY
-        has_trail, is_stranger = needs_audit_trail(route), self._is_stranger
+        is_stranger, known_caller = self._is_stranger, self._auth.known_caller
+        needs_only_a_user = access is Access.SERVICE_AUTHORIZES and not needs_audit_trail(route)
+        token_key, other_token_key = TOKEN_METADATA_KEYS
 
         def admitted(request: Any, call: CallContext) -> Awaitable[Any]:
             metadata = call.metadata
-            if metadata:
-                self._check_metadata(call)
             version = metadata.get("client-api-version", UNKNOWN_API_VERSION)
-            if version in versions:  # the common case
+            if version in versions and "hasleader" not in metadata:  # the common case
                 versions[version] += 1  # type: ignore[index]
             else:
+                self._check_metadata(call)
                 _count_api_version(versions, version)
             # ``is_leader`` is the cheaper test, and a leader is never a learner.
             is_learner = replica is not None and not replica.is_leader and replica.is_learner
             if is_learner and not (learner_serves(request) or self._serves_as_replica(route)):
                 raise NotSupportedForLearner
-            # A token suggests that authentication may be on, although this member does not know it
-            # yet.
-            may_be_enabled = is_strict or (metadata and _has_token(call))
-            is_open = auth_cache.is_auth_disabled and not may_be_enabled
+            # A token suggests that authentication may be on, although this member does not know it yet.
+            is_open = auth_cache.is_auth_disabled and not (
+                is_strict or token_key in metadata or other_token_key in metadata
+            )
             if is_unchecked or (is_open and not is_stranger(call.client_address, call.certificate_name)):
                 return handler(request, call)
-            needed = access if isinstance(access, Access) else access(request)
-            trail = (has_trail and CURRENT_TRAIL.get()) or self._new_trail(route.path, call)
-            trail.request = request
-            return self._run_with_auth_retry(call, needed, lambda known: handler(request, known), trail)
+            if not needs_only_a_user or (caller := known_caller(metadata, call.certificate_name)) is None:
+                return self._run_unary(route, request, call)
+            known = call.with_caller(caller)
+            try:
+                work = handler(request, known)
+            except AuthRefusal as refusal:
+                work = Promise()
+                work.set_exception(refusal)
+            return Attempt(work, partial(self._run_unary, route, request, call, (known, work)))
 
         return admitted
+
+    def _run_unary(self, route: Route, request: Any, call: CallContext, begun: _Begun | None = None) -> Awaitable[Any]:
+        access = route.access if isinstance(route.access, Access) else route.access(request)
+        trail = (route.path in self._audited_paths and CURRENT_TRAIL.get()) or self._new_trail(route.path, call)
+        trail.request = request
+        return self._run_with_auth_retry(call, access, partial(route.handler, request), trail, begun=begun)
 
     def _guard_stream(self, route: Route) -> Callable[[Any, SendResponse, CallContext], Awaitable[None]]:
         handler, access = route.handler, route.access
@@ -257,11 +275,13 @@ class AccessGate:
         work: Callable[[CallContext], Awaitable[T]],
         trail: CallAuditor,
         login: StreamLogin | None = None,
+        begun: _Begun | None = None,
     ) -> T:
         """Authorize the call and run ``work``, retrying if the cached users and roles were stale.
 
         ``work`` reports stale data by raising AuthOldRevision or UserEmpty before it changes
         anything. This method then waits for the current users and roles, and tries again.
+        ``begun`` is the first attempt, if it has been authorized and started already.
 
         The error reaches the client only if retrying does not help. That happens when the call has
         no token, or has a JWT that was issued before the users or roles last changed. etcd, in
@@ -270,9 +290,13 @@ class AccessGate:
         last: Caller | None = ANONYMOUS_CALLER
         try:
             for _ in range(MAX_AUTH_ATTEMPTS):
-                admitted = await self._authorize(call, access, trail, login)
+                if begun is None:
+                    admitted, attempt = await self._authorize(call, access, trail, login), None
+                else:
+                    (admitted, attempt), begun = begun, None
+                    trail.user = admitted.caller.name
                 try:
-                    return await work(admitted)
+                    return await (attempt or work(admitted))
                 except (AuthOldRevision, UserEmpty):
                     if admitted.caller in (last, ANONYMOUS_CALLER):
                         raise

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
 from typing import Any, TypeVar
 
-from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.replica.contract import ReplicaPort
 
 R = TypeVar("R", bound=Any)  # a response message with a header
@@ -20,18 +18,6 @@ class HeaderFiller:
     def __init__(self, replica: ReplicaPort) -> None:
         self._replica = replica
         self._ids: tuple[int, int] | None = None
-        self._bound_fill = self.fill  # bound once, because every response needs it
-
-    def fill_when_done(self, work: Awaitable[R]) -> Awaitable[R]:
-        """Return an awaitable that waits for a response and then fills in the response's header.
-
-        ``work`` produces the response. The header gets the cluster id, member id and Raft term. If
-        ``work`` is a Promise (this project's lightweight future), the result is a Promise too.
-        """
-        return work.then(self._bound_fill) if isinstance(work, Promise) else self._fill_later(work)
-
-    async def _fill_later(self, work: Awaitable[R]) -> R:
-        return self.fill(await work)
 
     def fill(self, response: R) -> R:
         """Set the cluster id, member id and term in a response's header; return the response."""

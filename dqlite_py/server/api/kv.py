@@ -16,7 +16,7 @@ from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.server.api.error_codes import grpc_error_of
 from dqlite_py.server.api.header import HeaderFiller
-from dqlite_py.server.api.routes import Access, CallContext, Route, SendResponse, make_route, root_routes
+from dqlite_py.server.api.routes import Access, CallContext, Route, SendResponse, make_route, root_routes, when_done
 
 RangeResult = rpc.RangeResponse | ChunkedMessage | LazilyEncodedMessage
 # A fast path response must fit in one frame. A larger one would have to be read twice.
@@ -31,15 +31,15 @@ def routes(service: KvService, headers: HeaderFiller) -> list[Route]:
     """
 
     def put(request: rpc.PutRequest, call: CallContext) -> Awaitable[rpc.PutResponse]:
-        return headers.fill_when_done(service.put(request, call.caller))
+        return when_done(service.put(request, call.caller), headers.fill)
 
     def delete_range(request: rpc.DeleteRangeRequest, call: CallContext) -> Awaitable[Any]:
         work = service.delete_range(request, call.caller, allow_lazy=call.accepts_lazy_message)
-        return headers.fill_when_done(work) if isinstance(work, Promise) else finish_later(work)
+        return work.then(headers.fill) if isinstance(work, Promise) else finish_later(work)
 
     def txn(request: rpc.TxnRequest, call: CallContext) -> Awaitable[Any]:
         work = service.txn(request, call.caller, allow_lazy=call.accepts_lazy_message)
-        return headers.fill_when_done(work) if isinstance(work, Promise) else finish_later(work)
+        return work.then(headers.fill) if isinstance(work, Promise) else finish_later(work)
 
     async def finish_later(work: Awaitable[Any]) -> Any:
         response = headers.fill(await work)
@@ -73,7 +73,7 @@ def _range(path: str, service: KvService, headers: HeaderFiller) -> Route:
     def range_(request: rpc.RangeRequest, call: CallContext) -> Awaitable[RangeResult]:
         if request.range_end:
             return read_range(request, call)
-        return headers.fill_when_done(service.range(request, call.caller))
+        return when_done(service.range(request, call.caller), headers.fill)
 
     def read_single_key(message: bytes, _call: CallContext) -> bytes | Awaitable[rpc.RangeResponse] | None:
         """Serve a Range request for a single key on the fast path, which is used while
@@ -85,7 +85,7 @@ def _range(path: str, service: KvService, headers: HeaderFiller) -> Route:
         request = rpc.RangeRequest.FromString(message)
         if request.range_end:
             return None
-        filled = headers.fill_when_done(service.range(request, None))
+        filled = when_done(service.range(request, None), headers.fill)
         if isinstance(filled, Promise) and filled.done() and not filled.needs_retry:
             encoded: bytes = filled.result().SerializeToString()
             if len(encoded) <= MAX_FAST_PATH_RESPONSE_BYTES:

@@ -12,7 +12,7 @@ from dqlite_py.etcd.auth.state import Caller
 from dqlite_py.etcd.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.server.api.header import HeaderFiller
-from dqlite_py.server.api.routes import Access, CallContext, Route, RunAsCaller, SendResponse, make_route
+from dqlite_py.server.api.routes import Access, CallContext, Route, RunAsCaller, SendResponse, make_route, when_done
 
 # Per stream; about as many requests as HTTP/2 flow control lets a client send ahead.
 MAX_RENEWALS_IN_FLIGHT = 4096
@@ -135,7 +135,7 @@ def routes(service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller 
     keep_alive = _KeepAliveHandler(service, headers, as_caller).keep_alive
 
     def unary(operation: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-        return lambda request, call: headers.fill_when_done(operation(request, call.caller))
+        return lambda request, call: when_done(operation(request, call.caller), headers.fill)
 
     path = "/etcdserverpb.Lease/"
     return [

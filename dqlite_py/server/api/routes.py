@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from google.protobuf.descriptor_pool import Default
 from google.protobuf.message import Message
@@ -28,6 +28,7 @@ from dqlite_py.lib.http.grpc.service import (
     SendResponse,
     as_message_list,
 )
+from dqlite_py.lib.loop.promise import Promise
 
 __all__ = [
     "Access",
@@ -42,7 +43,10 @@ __all__ = [
     "root_routes",
     "routes_by_path",
     "send_with_timeout",
+    "when_done",
 ]
+
+T = TypeVar("T")
 
 STALL_TIMEOUT_S: Final = 60.0  # how long a client may leave a message of a stream unread
 
@@ -135,6 +139,15 @@ def root_routes(service: str, **methods: Callable[[Any, Caller | None], Awaitabl
         return lambda request, call: work(request, call.caller)
 
     return [make_route(f"/{service}/{name}", handler(work), Access.ROOT_GATE_ONLY) for name, work in methods.items()]
+
+
+def when_done(work: Awaitable[T], step: Callable[[T], T]) -> Awaitable[T]:
+    """Return an awaitable of ``step(await work)``. It is a ``Promise`` if ``work`` is one."""
+    return work.then(step) if isinstance(work, Promise) else _run_step(work, step)
+
+
+async def _run_step(work: Awaitable[T], step: Callable[[T], T]) -> T:
+    return step(await work)
 
 
 async def send_with_timeout(send: SendResponse, message: Message, timeout_s: float = STALL_TIMEOUT_S) -> None:

@@ -28,6 +28,7 @@ from dqlite_py.server.api.routes import (
     make_route,
     routes_by_path,
     send_with_timeout,
+    when_done,
 )
 from dqlite_py.server.api.unsent_results import UnsentResults
 from dqlite_py.sql.service.access import (
@@ -69,12 +70,13 @@ class _SqlHandlers:
         run: Callable[[], Awaitable[pb.ExecuteResponse]] = partial(self._service.execute, request, call.caller)
         if unsent is not None:
             run = partial(unsent.write, self._admission, tenant_of(call.caller, request.database), request, run)
-        return run() if call.caller is None else self._redact_if_write_only(run, request, call.caller)
+        if call.caller is None:
+            return run()
+        return when_done(run(), partial(self._redact_if_write_only, request, call.caller))
 
-    async def _redact_if_write_only(
-        self, run: Callable[[], Awaitable[pb.ExecuteResponse]], request: pb.ExecuteRequest, caller: Caller
+    def _redact_if_write_only(
+        self, request: pb.ExecuteRequest, caller: Caller, response: pb.ExecuteResponse
     ) -> pb.ExecuteResponse:
-        response = await run()
         if self._is_write_only(caller, request.database):
             failed = [response.error] if response.HasField("error") else []
             redact_error_messages([*failed, *response.refused], request.statements)

@@ -46,7 +46,11 @@ def etcd() -> SingleAuth:
 def range_(*interval: bytes, **fields: Any) -> RequestSender:
     key, end = (*interval, b"")[:2]
     request = rpc.RangeRequest(key=key, range_end=end, **fields)
-    return lambda etcd, caller: etcd.run(etcd.kv.range(request, caller))
+
+    async def read_on_loop(etcd: SingleAuth, caller: Caller | None) -> Any:
+        return await etcd.kv.range(request, caller)
+
+    return lambda etcd, caller: etcd.run(read_on_loop(etcd, caller))
 
 
 def put(key: bytes, **fields: Any) -> RequestSender:

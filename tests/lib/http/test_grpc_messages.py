@@ -159,7 +159,7 @@ def test_an_incomplete_message_in_tiny_frames_has_little_memory_overhead() -> No
         assert tracemalloc.get_traced_memory()[0] < 600_000
     finally:
         tracemalloc.stop()
-    assert assembler.buffered_bytes == PREFIX_BYTES + 2 * (piece + 1)
+    assert len(assembler.buffer) == PREFIX_BYTES + 2 * (piece + 1)
 
 
 @pytest.mark.parametrize("kind", [UNARY, STREAM])

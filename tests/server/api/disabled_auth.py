@@ -25,6 +25,9 @@ class DisabledAuth:
 
     state_for_authorizing_change = committed_state
 
+    def known_caller(self, _metadata: Any, _name: Any) -> None:
+        return None
+
 
 def gate_without_auth(replica: Any, election_timeout_s: float) -> AccessGate:
     """Return the access gate of a member on which authentication is disabled."""

@@ -164,6 +164,9 @@ class LaggingAuth:
     async def identify_caller(self, _metadata: Any, _name: Any) -> None:
         return None
 
+    def known_caller(self, _metadata: Any, _name: Any) -> None:
+        return None
+
 
 @pytest.mark.parametrize("method", ["KV/Put", "Cluster/MemberList", "Cluster/MemberAdd"])
 def test_a_lagging_member_allows_anonymous_calls_once_auth_is_disabled(method: str) -> None:

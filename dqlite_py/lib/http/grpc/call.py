@@ -30,6 +30,7 @@ from dqlite_py.lib.http.grpc.messages import (
 )
 from dqlite_py.lib.http.grpc.service import (
     REASON_TRAILER,
+    Attempt,
     CallContext,
     Code,
     GrpcError,
@@ -294,11 +295,6 @@ class GrpcCall(ABC):
 
     # --- receiving requests -----------------------------------------------------------------------
 
-    @property
-    def _partial_bytes(self) -> int:
-        """The number of buffered bytes of an incomplete request message."""
-        return 0 if self._assembler is None else self._assembler.buffered_bytes
-
     def _assemble_messages(self, data: bytes) -> list[bytes] | None:
         """Buffer received request bytes, and return the gRPC messages that are now complete.
 
@@ -338,7 +334,7 @@ class GrpcCall(ABC):
     def _on_admitted(self) -> None:
         assert self._assembler is not None
         self._service.budget.evict_last(self)
-        self._extend_window(self._assembler.message_bytes - self._assembler.buffered_bytes)
+        self._extend_window(self._assembler.message_bytes - len(self._assembler.buffer))
 
     def _extend_window(self, expected_bytes: int) -> None:
         """Return the received bytes to the stream's window, and ``expected_bytes`` more in advance."""
@@ -354,7 +350,8 @@ class GrpcCall(ABC):
         ``waiting_bytes`` is the size of the complete messages that the handler has not read yet. If
         the budget has no space, fails the call and returns False.
         """
-        more_bytes = self._partial_bytes + waiting_bytes - self._budgeted_bytes
+        assert self._assembler is not None
+        more_bytes = len(self._assembler.buffer) + waiting_bytes - self._budgeted_bytes
         if more_bytes:
             budget = self._service.budget
             if not budget.reserve(more_bytes, self):
@@ -673,7 +670,7 @@ class SingleRequestCall(GrpcCall):
         if not ended:
             if self._reserve_budget(len(self._request or b"")):
                 self._open_window()
-        elif self._request is None or self._partial_bytes:
+        elif self._request is None or (self._assembler and self._assembler.buffer):
             self.fail(MISSING_REQUEST_ERROR)
         elif type(self._request) is not CompressedMessage:
             self._release_ticket()
@@ -741,7 +738,9 @@ class UnaryCall(SingleRequestCall):
     lightweight future) needs no task.
     """
 
-    __slots__ = ()
+    __slots__ = ("_result",)
+
+    _result: Awaitable[Any] | None  # what the handler has returned, while its promise is pending
 
     def _begin(self, message: bytes) -> None:
         method, window = self._method, self._head.window
@@ -764,30 +763,26 @@ class UnaryCall(SingleRequestCall):
             return
         self.respond_when_done(work)
 
-    def respond_when_done(self, work: Awaitable[Any]) -> None:
-        """Send the response when ``work``, the handler's promise or coroutine, completes."""
-        owner = self._host.owner
-        if isinstance(work, Promise):
-            if work.done():
-                self._on_promise_done(work)
-                return
-            self._work = work
-            owner.watch_promise(work, self._on_promise_done)
+    def respond_when_done(self, result: Awaitable[Any]) -> None:
+        """Send the response when the handler's promise, coroutine or ``Attempt`` completes."""
+        work = result.work if type(result) is Attempt else result
+        if not isinstance(work, Promise):
+            self._work = self._host.owner.create_task(self._run(result), begun=work)
+            return
+        self._work, self._result = work, result
+        if work.done():
+            self._on_promise_done(work)
         else:
-            self._work = owner.create_task(self._run(work), begun=work)
+            self._host.owner.watch_promise(work, self._on_promise_done)
 
     def _on_promise_done(self, promise: Promise[Any]) -> None:
-        """Send the response or error of a unary gRPC call whose handler has completed.
-
-        ``promise`` is the lightweight future that the handler returned. A handler can register a
-        retry function on it for certain errors. After such an error, this method starts a task that
-        runs the retry and sends its outcome.
-        """
-        self._work = None  # free the result, which may be large, while its copy is queued
-        if promise.error is not None and promise.needs_retry:
+        """Send the response or error of a handler's promise, unless a task must first retry or finish the call."""
+        result = self._result
+        self._work = self._result = None  # free the response, which may be large, while its copy is queued
+        if promise.error is not None and (promise.needs_retry or (result is not promise and not promise.cancelled())):
             # This runs in the context of the code that resolved the promise.
             token = CURRENT_CLIENT.set(self._host.client)
-            self._work = self._host.owner.create_task(self._run(promise))
+            self._work = self._host.owner.create_task(self._run(result))
             CURRENT_CLIENT.reset(token)
             return
         try:
@@ -838,7 +833,7 @@ class BidiCall(GrpcCall):
         messages = self._assemble_messages(data)
         if messages is None:
             return
-        if messages:
+        if messages and self._ticket is not None:
             self._release_ticket()
         self._queue += messages
         self._queued_bytes += sum(map(len, messages)) + MESSAGE_OVERHEAD_BYTES * len(messages)
@@ -862,11 +857,12 @@ class BidiCall(GrpcCall):
                 self._queued_bytes -= len(message) + MESSAGE_OVERHEAD_BYTES
                 if not self.ended:
                     self._reserve_budget(self._queued_bytes)
-                self._open_window_unless_queue_is_full()
+                if len(queue) == MAX_QUEUED_MESSAGES - 1:  # it was full
+                    self._open_window_unless_queue_is_full()
                 self._service.observer.messages_received[self._method.path] += 1
                 yield self._decode(message)
             if self._client_done:
-                if self._partial_bytes:
+                if self._assembler and self._assembler.buffer:
                     raise GrpcError(Code.INTERNAL, "unexpected EOF")
                 return
             self._message_waiter = self._host.loop.create_future()

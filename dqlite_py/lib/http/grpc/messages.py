@@ -57,48 +57,39 @@ class MessageAssembler:
     ``CompressedMessage``, which the caller passes to ``decompress`` when it has the memory.
     """
 
-    __slots__ = ("_buffer", "_defer_above_bytes", "_gzip", "_max_bytes", "_needed_bytes")
+    __slots__ = ("_defer_above_bytes", "_gzip", "_max_bytes", "buffer", "message_bytes")
 
     def __init__(self, max_bytes: int, *, gzip: bool, defer_above_bytes: int | None = None) -> None:
         self._max_bytes = max_bytes
         self._defer_above_bytes = max_bytes if defer_above_bytes is None else defer_above_bytes
         self._gzip = gzip
-        self._buffer = bytearray()  # a single buffer, so tiny frames add no overhead
-        self._needed_bytes = MESSAGE_PREFIX.size  # buffer size at which parsing can continue
-
-    @property
-    def buffered_bytes(self) -> int:
-        """The number of buffered bytes of the incomplete message."""
-        return len(self._buffer)
-
-    @property
-    def message_bytes(self) -> int:
-        """The full size of the incomplete message; only that of its prefix until the prefix is complete."""
-        return self._needed_bytes
+        self.buffer = bytearray()  # the incomplete message in one buffer, so tiny frames add no overhead
+        self.message_bytes = MESSAGE_PREFIX.size  # its full size; that of the prefix until the prefix is complete
 
     def feed(self, data: bytes) -> list[bytes]:
         """Add received bytes to the buffer, and return the gRPC messages that are now complete."""
-        if len(self._buffer) + len(data) < self._needed_bytes:
-            self._buffer += data
+        if len(self.buffer) + len(data) < self.message_bytes:
+            self.buffer += data
             return []
-        if self._buffer:
-            self._buffer += data
-            data = bytes(self._buffer)
-            self._buffer = bytearray()
+        if self.buffer:
+            self.buffer += data
+            data = bytes(self.buffer)
+            self.buffer = bytearray()
         messages, start, size = [], 0, len(data)
-        self._needed_bytes = MESSAGE_PREFIX.size
+        self.message_bytes = MESSAGE_PREFIX.size
         while size - start >= MESSAGE_PREFIX.size:
             compressed, length = MESSAGE_PREFIX.unpack_from(data, start)
-            self._check(compressed, length)
+            if compressed or length > self._max_bytes:
+                self._check(compressed, length)
             end = start + MESSAGE_PREFIX.size + length
             if end > size:
-                self._needed_bytes = end - start
+                self.message_bytes = end - start
                 break
             message = data[start + MESSAGE_PREFIX.size : end]
             messages.append(self._decompress_or_defer(CompressedMessage(message)) if compressed else message)
             start = end
         if start < size:
-            self._buffer += data[start:]
+            self.buffer += data[start:]
         return messages
 
     def _check(self, compressed: int, length: int) -> None:

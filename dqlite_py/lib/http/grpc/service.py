@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
 from typing import Any, Protocol
 
@@ -79,6 +79,31 @@ class CallContext:
     is_restricted: bool = False  # the authenticated caller is not an administrator
     unsent_results: Any = None  # the application's account for the responses that a caller in this process retains
     is_vouched_for: bool = False  # the application has verified a credential that is not in ``metadata``
+    _with_caller: CallContext | None = field(default=None, init=False, repr=False, compare=False)
+
+    def with_caller(self, caller: Any) -> CallContext:
+        """Return a copy with this ``caller``. Calls with equal headers share their context, and the last copy."""
+        known = self._with_caller
+        if known is None or known.caller != caller:
+            known = replace(self, caller=caller)
+            object.__setattr__(self, "_with_caller", known)
+        return known
+
+
+@dataclass(slots=True)
+class Attempt:
+    """A unary handler's result, from a wrapper that has to act only if ``work`` fails.
+
+    ``finish`` awaits ``work`` and handles its errors. The server skips it, and thus needs no task, if
+    ``work`` is a ``Promise`` that succeeds.
+    """
+
+    work: Awaitable[Any]
+    finish: Callable[[], Awaitable[Any]]
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        """Return the result of ``finish``."""
+        return self.finish().__await__()
 
 
 FastPathHandler = Callable[[bytes, CallContext], bytes | Awaitable[Any] | None]
