@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib import import_module
 from io import StringIO
 
 import click
 
-from dqlite_py.cli.startup import relaxed_gc
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.lib.system.escaping import escape_controls
 from dqlite_py.lib.system.secret_arguments import mask_passwords
@@ -71,8 +70,7 @@ class LazyGroup(SuggestingGroup):
         if cmd_name not in COMMANDS:
             return None
         module, _, name = COMMANDS[cmd_name][0].partition(":")
-        with relaxed_gc():
-            command = getattr(import_module(module), name or "command")
+        command = getattr(import_module(module), name or "command")
         assert isinstance(command, click.Command), cmd_name
         return command
 
@@ -101,21 +99,28 @@ def _show_version(ctx: click.Context, _option: click.Parameter, wanted: bool) ->
     callback=_show_version,
     help="Show the version and exit.",
 )
-def dqlite_py() -> None:
+@click.pass_obj
+def dqlite_py(on_imported: Callable[[], None] | None) -> None:
     """Run a Raft-replicated SQLite that serves the etcd v3 API and SQL.
 
     Use `dqlite-py COMMAND --help` for the options of a command. To work with keys, use etcdctl.
     """
+    if on_imported is not None:
+        on_imported()
 
 
-def run_command(arguments: Sequence[str] | None) -> int:
+def run_command(arguments: Sequence[str] | None, on_imported: Callable[[], None] | None = None) -> int:
     """Run the command line ``arguments`` through click, and return the exit code.
 
+    ``on_imported`` is called after the import of the subcommand, before it runs.
     Click's own exceptions are printed on standard error. All other exceptions propagate.
     """
     try:
         result = dqlite_py.main(
-            args=None if arguments is None else list(arguments), prog_name="dqlite-py", standalone_mode=False
+            args=None if arguments is None else list(arguments),
+            prog_name="dqlite-py",
+            standalone_mode=False,
+            obj=on_imported,
         )
     except click.UsageError as error:
         error.show(usage := StringIO())

@@ -16,7 +16,6 @@ import click
 
 from dqlite_py.admin.remote.diagnosis import FailureDiagnosis, diagnose_connection
 from dqlite_py.admin.remote.endpoints import CallRefused, ServerTarget
-from dqlite_py.admin.remote.rpc import ServerCallFailed
 from dqlite_py.client import Error, OutcomeUnknown, TransactionLost
 from dqlite_py.server.status.formatting import NO_RESPONSE_REASON
 from dqlite_py.sql.session.failover import FailoverClient
@@ -122,7 +121,7 @@ def abort_if_servers_stay_down(
 
 def _describe_obstacles(targets: Sequence[ServerTarget], diagnoses: list[FailureDiagnosis]) -> str:
     pairs = zip(targets, diagnoses, strict=True)
-    return "; ".join(ServerCallFailed(to, one.cause, one.remedy).message for to, one in pairs)
+    return "; ".join(one.describe(to) for to, one in pairs)
 
 
 def _print_waiting(targets: Sequence[ServerTarget]) -> None:

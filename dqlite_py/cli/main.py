@@ -6,14 +6,14 @@ Exit codes: 0 for success or a requested stop, 1 for a failure, 2 for wrong usag
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import sys
 from collections.abc import Sequence
 
-from dqlite_py.cli.startup import COMPLETION_ENV_VARIABLE, relaxed_gc
+from dqlite_py.cli.startup import COMPLETION_ENV_VARIABLE, relaxed_gc, resume_gc
 from dqlite_py.errors import DqliteError
 from dqlite_py.lib.system.secret_arguments import hide_secrets_from_process_list
-from dqlite_py.server.failures import EXIT_FAILURE, print_error, report_failure
 
 STDOUT = 1
 OUTPUT_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EIO}
@@ -45,28 +45,42 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         flags = parse_server_flags(words)
         if flags is None:
-            from dqlite_py.cli.commands import run_command
-
-            return run_command(arguments)
+            return _run_with_click(arguments)
         with relaxed_gc():
             from dqlite_py.cli.process import run_server
         return run_server(**flags)
-    except KeyboardInterrupt:
-        print_error("interrupted", prefix="\n")  # start a new line after the terminal's ^C
-        return EXIT_FAILURE
-    except DqliteError as error:
-        return report_failure(error)
-    except OSError as error:
-        if error.filename is not None:  # a failed write to standard output has no file name
-            print_error(f"cannot access {error.filename}: {error.strerror}")
-            return EXIT_FAILURE
-        if error.errno not in {*OUTPUT_ERRNOS, errno.EPIPE}:
+    except (KeyboardInterrupt, DqliteError, OSError) as error:
+        if isinstance(error, OSError) and error.filename is None and error.errno not in {*OUTPUT_ERRNOS, errno.EPIPE}:
             raise
+        return _report(error)
+
+
+def _run_with_click(arguments: Sequence[str] | None) -> int:
+    if owns_process := arguments is None:
+        gc.disable()
+    from dqlite_py.cli.commands import run_command
+
+    return run_command(arguments, resume_gc if owns_process else None)
+
+
+def _report(error: KeyboardInterrupt | DqliteError | OSError) -> int:
+    """Print the error that ends the program, and return the exit code."""
+    # This module loads `logging`, which --help does not need. A server and the installer have already
+    # imported it, so it is available even after an upgrade has replaced their files.
+    from dqlite_py.server.failures import EXIT_FAILURE, print_error, report_failure
+
+    if isinstance(error, DqliteError):
+        return report_failure(error)
+    if isinstance(error, KeyboardInterrupt):
+        print_error("interrupted", prefix="\n")  # start a new line after the terminal's ^C
+    elif error.filename is not None:  # a failed write to standard output has no file name
+        print_error(f"cannot access {error.filename}: {error.strerror}")
+    else:
         # Python flushes standard output at exit, which would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)
         if error.errno in OUTPUT_ERRNOS:  # a closed pipe needs no message
             print_error(f"cannot write the output: {error.strerror}")
-        return EXIT_FAILURE
+    return EXIT_FAILURE
 
 
 if __name__ == "__main__":

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from dqlite_py.admin.remote.diagnosis import RUN_STATUS_ADVICE
 from dqlite_py.admin.remote.endpoints import (
+    RUN_STATUS_ADVICE,
     CallRefused,
     ClientTlsOptions,
     ServerTarget,

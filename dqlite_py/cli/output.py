@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import click
-from wcwidth import wcswidth
 
 from dqlite_py.lib.system.escaping import printable
 
@@ -100,6 +99,10 @@ def format_cell(value: Any) -> str:
 
 def display_width(text: str) -> int:
     """Return how many terminal columns a printable text occupies."""
+    if text.isascii() and text.isprintable():
+        return len(text)
+    from wcwidth import wcswidth  # its tables take longer to load than most commands take to run
+
     return max(wcswidth(text), 0)
 
 

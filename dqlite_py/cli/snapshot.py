@@ -1,4 +1,7 @@
-"""``dqlite-py snapshot``: save, list, verify, prune and recover backups of a whole cluster."""
+"""``dqlite-py snapshot``: save, list, verify, prune and recover backups of a whole cluster.
+
+Imports take much of these commands' time, so the modules that only one of them needs are imported on use.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,6 @@ from dqlite_py.admin.remote.endpoints import (
     connection_and_output_options,
     parse_endpoints,
 )
-from dqlite_py.admin.remote.rpc import ServerConnection
 from dqlite_py.admin.service_backups import (
     find_all_backups,
     find_backups,
@@ -44,7 +46,6 @@ from dqlite_py.backup.formats.inventory import (
 from dqlite_py.backup.formats.manifest import SnapshotManifest, SnapshotOrigin
 from dqlite_py.backup.formats.retention import RetentionPolicy
 from dqlite_py.backup.formats.snapshot_file import SnapshotFileReader, SnapshotRefused, SnapshotSummary, StaleSnapshot
-from dqlite_py.backup.restore.rewind import write_snapshot_at
 from dqlite_py.backup.restore.targets import (
     RecoveryTarget,
     choose_timeline,
@@ -52,11 +53,9 @@ from dqlite_py.backup.restore.targets import (
     is_one_succession,
     supersedes,
 )
-from dqlite_py.backup.restore.verify import verify_backups
 from dqlite_py.backup.storage import encryption, s3
 from dqlite_py.backup.storage import files as storage
 from dqlite_py.backup.storage.encryption import NO_IDENTITIES, AgeIdentities, AgeRecipients
-from dqlite_py.backup.tasks.recipients import has_encrypted_backups
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.snapshot_history import history_command
 from dqlite_py.cli.snapshot_options import (
@@ -74,7 +73,6 @@ from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.lib.config import parsing
 from dqlite_py.lib.config.backup_settings import DEFAULT_RETENTION
 from dqlite_py.lib.system.escaping import printable
-from dqlite_py.pb import admin_pb2
 from dqlite_py.server.status.formatting import format_timestamp
 
 ON_DEMAND_PREFIX: Final = "on-demand"  # k3s's name for a snapshot that no schedule saved
@@ -178,6 +176,8 @@ class _OutputFile(NamedTuple):
 
 
 def _require_no_encrypted_backups(directory: str) -> None:
+    from dqlite_py.backup.tasks.recipients import has_encrypted_backups
+
     try:
         is_encrypted = has_encrypted_backups(directory)
     except SnapshotRefused as error:
@@ -192,7 +192,7 @@ def _require_no_encrypted_backups(directory: str) -> None:
 
 
 def _save_offline(data_dir: str, path: str, recipients: AgeRecipients) -> SnapshotManifest:
-    from dqlite_py.backup import offline  # imported lazily, because it loads most of the server
+    from dqlite_py.backup import offline
     from dqlite_py.version import PRODUCT_VERSION
 
     source = click.get_current_context().get_parameter_source
@@ -228,6 +228,9 @@ def _save_from_any(
 def _save_from(
     target: ServerTarget, output_file: _OutputFile, *, refuses_stale: bool
 ) -> tuple[str, SnapshotManifest, AgeRecipients]:
+    from dqlite_py.admin.remote.rpc import ServerConnection
+    from dqlite_py.pb import admin_pb2
+
     with ServerConnection(target) as server:
         is_upload = s3.is_s3_url(output_file.path or output_file.directory)
         expected_bytes = server.call(admin_pb2.DescribeRequest()).database_bytes if is_upload else 0
@@ -283,6 +286,8 @@ def write_past_snapshot_command(
     Example:
       dqlite-py snapshot rewind past.zip --dir backup --until '2026-06-01 14:02'
     """
+    from dqlite_py.backup.restore.rewind import write_snapshot_at
+
     storage.require_usable_location(with_credentials(path))
     if os.path.isdir(path):
         raise click.UsageError(
@@ -463,6 +468,8 @@ def verify_command(place: str, directory: str, timeline: int | None, identities:
     Example:
       dqlite-py snapshot verify --dir s3://backups/edge --identity key.txt
     """
+    from dqlite_py.backup.restore.verify import verify_backups
+
     inventory = _inventory(with_credentials(place) or find_backups(directory), identities)
     if timeline is None and inventory.location in service_destinations() and (own_ids := service_cluster_ids()):
         inventory = _with_ancestors(inventory, own_ids)  # another cluster's backups prove nothing

@@ -9,7 +9,6 @@ import click
 from dqlite_py.admin.remote.endpoints import ClientTlsOptions, connection_and_output_options
 from dqlite_py.admin.service_backups import find_snapshot
 from dqlite_py.admin.undo.request import KeyRestoreOptions
-from dqlite_py.backup.restore.new_cluster import RestoreSource
 from dqlite_py.backup.restore.targets import RecoveryTarget
 from dqlite_py.backup.storage.encryption import AgeIdentities
 from dqlite_py.cli.snapshot_options import DIRECTORY_OPTION, IDENTITY_OPTION, TIMELINE_OPTION, SourceCommand, warn
@@ -50,6 +49,7 @@ def history_command(
     """
     # The other snapshot commands do not need these modules.
     from dqlite_py.admin.undo.listing import list_history
+    from dqlite_py.backup.restore.new_cluster import RestoreSource
     from dqlite_py.cli.undo_output import Terminal, print_history_json, print_history_table
 
     validate_selection(options := KeyRestoreOptions(**selection))

@@ -1,15 +1,17 @@
-"""``dqlite-py snapshot restore``: restore a cluster, one SQL database, or some keys."""
+"""``dqlite-py snapshot restore``: restore a cluster, one SQL database, or some keys.
+
+Every ``snapshot`` command imports this module, so the code that restores is imported on use.
+"""
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from dqlite_py.admin.remote.endpoints import ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
-from dqlite_py.admin.remote.rpc import call_first_available
 from dqlite_py.admin.service_backups import (
     find_snapshot,
     is_default_directory,
@@ -17,7 +19,6 @@ from dqlite_py.admin.service_backups import (
     service_destinations,
 )
 from dqlite_py.admin.undo.request import KeyRestoreOptions
-from dqlite_py.backup.restore.new_cluster import Carryover, RestoreSource, restore_data_dir
 from dqlite_py.backup.restore.targets import RecoveryTarget
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
@@ -27,13 +28,14 @@ from dqlite_py.cli.snapshot_options import (
     warn,
 )
 from dqlite_py.cli.undo_options import key_restore_options, request_of
-from dqlite_py.cluster.first_start import create_single_member_cluster
 from dqlite_py.lib.config import load
 from dqlite_py.lib.config.backup_settings import MAX_REVISION_BUMP
 from dqlite_py.lib.system.disk import OsDisk
 from dqlite_py.lib.system.escaping import printable
 from dqlite_py.lib.system.ownership import as_owner_of
-from dqlite_py.pb import rpc_pb2
+
+if TYPE_CHECKING:
+    from dqlite_py.backup.restore.new_cluster import Carryover, RestoreSource
 
 _OPTIONS_BY_JOB: Final = {
     "Keys and Kubernetes objects": KeyRestoreOptions._fields,
@@ -132,8 +134,9 @@ def restore_command(
       dqlite-py snapshot restore backup.zip --database shop --as shop_before
       dqlite-py snapshot restore backup.zip --data-dir n1.dqlite --name n1
     """
+    from dqlite_py.backup.restore.new_cluster import Carryover, RestoreSource
+
     if keys is not None:
-        # The other snapshot commands do not need these modules.
         from dqlite_py.admin.undo.command import restore_keys
         from dqlite_py.cli.undo_output import Terminal
 
@@ -150,7 +153,7 @@ def restore_command(
         raise click.MissingParameter(param_hint="'SOURCE'", param_type="argument")
     backup = RestoreSource(find_snapshot(path, directory), point, options.pop("identities"), warn)
     if database:
-        from dqlite_py.cli.database_restore import restore_database  # it loads the SQL driver
+        from dqlite_py.cli.database_restore import restore_database
 
         if bump_revision is not None or mark_compacted:
             raise click.UsageError("--bump-revision and --mark-compacted apply only with --data-dir")
@@ -168,6 +171,9 @@ def restore_command(
 
 def _own_ids(targets: Sequence[ServerTarget]) -> Iterator[int]:
     """Yield the id of the running cluster, and its former ids if this machine's service is one of its members."""
+    from dqlite_py.admin.remote.rpc import call_first_available
+    from dqlite_py.pb import rpc_pb2
+
     cluster_id = call_first_available(list(targets), rpc_pb2.StatusRequest())[1].header.cluster_id
     yield from local_ids if (local_ids := service_cluster_ids())[:1] == (cluster_id,) else (cluster_id,)
 
@@ -177,6 +183,9 @@ def _restore_cluster(backup: RestoreSource, data_dir: str, carryover: Carryover,
 
     ``founder`` holds that member's settings, such as its name and token.
     """
+    from dqlite_py.backup.restore.new_cluster import restore_data_dir
+    from dqlite_py.cluster.first_start import create_single_member_cluster
+
     names = {name.replace("_", "-"): value for name, value in founder.items() if value}
     names["initial-advertise-peer-urls"] = names.pop("peer-urls", "")
     config = load({**names, "data-dir": data_dir}, {}, {})

@@ -21,3 +21,12 @@ def relaxed_gc() -> Iterator[None]:
         yield
     finally:
         gc.set_threshold(*usual)
+
+
+def resume_gc() -> None:
+    """Enable the garbage collector after a command's imports, and exempt the imported objects from it.
+
+    Scanning them, which Python also does several times at exit, would take a fifth of a short command's time.
+    """
+    gc.freeze()
+    gc.enable()

@@ -1,8 +1,13 @@
-"""``dqlite-py status``: one row per server, and one line per problem."""
+"""``dqlite-py status``: one row per server, and one line per problem.
+
+Health checks run this command often, and imports take most of its time. Modules that a healthy
+cluster does not need are therefore imported on use.
+"""
 
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -11,15 +16,13 @@ from typing import Any, Final
 
 import click
 
-from dqlite_py.admin.installer.k3s_findings import local_k3s_findings
+from dqlite_py.admin.installer.layout import Layout
 from dqlite_py.admin.installer.virtual_ip_status import find_holders
-from dqlite_py.admin.recovery.stopped_services import with_local_causes
 from dqlite_py.admin.recovery.unfinished import unfinished_recoveries
 from dqlite_py.admin.remote.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
 from dqlite_py.admin.remote.survey import membership_role, refresh_survey, survey_cluster
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.suggestions import SuggestingCommand
-from dqlite_py.cli.usage_scan import describe_largest_consumer
 from dqlite_py.cli.webhook import webhook_row
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_ca_name
 from dqlite_py.lib.system.tls.expiry import CA_CERT
@@ -36,7 +39,6 @@ from dqlite_py.server.status.findings import (
 )
 from dqlite_py.server.status.formatting import format_date, format_duration, format_size
 from dqlite_py.server.status.problem import Finding
-from dqlite_py.server.status.stopping import Stop, obstacles_to_stopping
 
 TRANSIENT_GRACE_S: Final = 3.0  # for transient problems to clear; an election takes less
 POLL_INTERVAL_S: Final = 0.1
@@ -64,11 +66,13 @@ def command(cluster: bool, ok_to_stop: bool, endpoints: str, tls: ClientTlsOptio
     """
     cluster = cluster or ok_to_stop
     targets = parse_endpoints(endpoints, tls)
-    first = with_local_causes(survey_cluster(targets, tls, all_members=cluster, checks_backups=not ok_to_stop))
+    first = survey_cluster(targets, tls, all_members=cluster, checks_backups=not ok_to_stop)
+    if first.unreachable:
+        from dqlite_py.admin.recovery.stopped_services import with_local_causes
+
+        first = with_local_causes(first)
     if cluster and not first.reports:
-        from dqlite_py.admin.installer.known_members import (
-            with_known_members,
-        )  # a running service does not need this module
+        from dqlite_py.admin.installer.known_members import with_known_members
 
         first = with_known_members(first, tls)
     refresh = partial(refresh_survey, tls=tls, all_members=cluster)
@@ -83,7 +87,7 @@ def command(cluster: bool, ok_to_stop: bool, endpoints: str, tls: ClientTlsOptio
         if holders:
             click.echo(holders.summary)
     findings = [_with_largest_consumer(problem, view) for problem in problems]
-    findings += [*(holders.findings if holders else ()), *local_k3s_findings(view)]
+    findings += [*(holders.findings if holders else ()), *_local_k3s_findings(view)]
     for problem in findings:
         click.echo(f"dqlite-py: {'note: ' if problem.is_advisory else ''}{problem.text}", err=True)
     explained = {server.reason for server in view.unreachable}
@@ -101,10 +105,9 @@ def command(cluster: bool, ok_to_stop: bool, endpoints: str, tls: ClientTlsOptio
 
 def _check_stop(first: ClusterView, refresh: Callable[[ClusterView], ClusterView], output: str) -> int:
     """Print the result of ``--ok-to-stop``, and return the exit code."""
-    from dqlite_py.admin.installer.known_members import (
-        own_member_id,
-    )  # other forms of the command may not need this module
+    from dqlite_py.admin.installer.known_members import own_member_id
     from dqlite_py.lib.system.k3s_runs import read_fault
+    from dqlite_py.server.status.stopping import Stop, obstacles_to_stopping
 
     view, obstacles = _poll_until_stable(first, refresh, partial(obstacles_to_stopping, stop=Stop()))
     verdict = "Any one member can stop now."
@@ -125,10 +128,20 @@ def _check_stop(first: ClusterView, refresh: Callable[[ClusterView], ClusterView
     return 1 if obstacles else 0
 
 
+def _local_k3s_findings(view: ClusterView) -> list[Finding]:
+    if not (os.access(Layout().state, os.R_OK) and os.path.exists(Layout().flags_file)):
+        return []  # there is no service, or the user is not root
+    from dqlite_py.admin.installer.k3s_findings import local_k3s_findings
+
+    return local_k3s_findings(view)
+
+
 def _with_largest_consumer(finding: Finding, view: ClusterView) -> Finding:
     """Add the largest consumer that the user may read to a finding about the keyspace's quota."""
     if not finding.is_about_keyspace_quota:
         return finding
+    from dqlite_py.cli.usage_scan import describe_largest_consumer
+
     largest = describe_largest_consumer([report.target for report in view.reports], USAGE_TIMEOUT_S)
     return replace(finding, problem=f"{finding.problem}. {largest}")
 

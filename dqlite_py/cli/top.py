@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import click
 
+from dqlite_py.admin.remote import diagnosis  # noqa: F401 - loaded now, because an upgrade may replace the file
 from dqlite_py.admin.remote.endpoints import (
     CallRefused,
     ClientTlsOptions,

@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 from click.core import ParameterSource
@@ -15,10 +15,12 @@ from dqlite_py.admin.remote.endpoints import ClientTlsOptions
 from dqlite_py.admin.service_backups import find_all_backups, is_default_directory
 from dqlite_py.admin.undo.request import KeyRestoreOptions, Request
 from dqlite_py.backup.past.revision_times import Bound
-from dqlite_py.backup.restore.new_cluster import RestoreSource
 from dqlite_py.backup.restore.time_input import parse_time
 from dqlite_py.cli.snapshot_options import IDENTITY_FILES_KEY, announce_time
 from dqlite_py.lib.config.parsing import parse_unsigned_duration_s
+
+if TYPE_CHECKING:
+    from dqlite_py.backup.restore.new_cluster import RestoreSource
 
 
 def _parse_bound(_context: click.Context, parameter: click.Parameter, text: str | None) -> Bound | None:

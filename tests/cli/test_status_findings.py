@@ -117,7 +117,7 @@ def test_a_member_with_an_unreachable_client_url_is_not_reported_as_lost(capsys)
 
 @pytest.mark.ci
 def test_a_hanging_member_is_not_mistaken_for_a_wrong_port(capsys, monkeypatch) -> None:
-    for module in ("endpoints", "diagnosis"):
+    for module in ("endpoints", "sockets", "diagnosis"):
         monkeypatch.setattr(f"dqlite_py.admin.remote.{module}.PROBE_TIMEOUT_S", 0.2)
     with closing(socket.create_server(("127.0.0.1", 0))) as hanging:
         listed = [member(1, "n1", 4), member(2, "n2", hanging.getsockname()[1])]

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
+from dqlite_py.admin.installer import installed
 from dqlite_py.admin.installer.k3s import health as k3s_health
 from dqlite_py.admin.installer.k3s.configuration import K3S_UNIT, Datastore, K3s, read_k3s, unit_drop_in
 from dqlite_py.admin.installer.k3s.shared_settings import drift
@@ -32,11 +32,10 @@ _NO_BACKUPS = Finding(
 
 
 def local_k3s_findings(view: ClusterView) -> list[Finding]:
-    """Return the problems of this machine's k3s, if the default service belongs to the cluster in ``view``."""
-    if not (os.access(Layout().state, os.R_OK) and os.path.exists(Layout().flags_file)):
-        return []  # there is no service, or the user is not root
-    from dqlite_py.admin.installer import installed  # other machines do not need this module
+    """Return the problems of this machine's k3s, if the default service belongs to the cluster in ``view``.
 
+    The service must be installed, and the user must be allowed to read its files.
+    """
     try:
         settings = installed.installed_settings(Layout.of(""))
         cluster_id = installed.installed_identity(settings).cluster_id

@@ -27,14 +27,14 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dqlite_py.admin.installer.holder_watch import HolderWatch
+from dqlite_py.admin.installer.layout import VIRTUAL_IP_DIRECTORY
 from dqlite_py.admin.installer.link_probes import vrrp_channel
 from dqlite_py.lib.system.interfaces import VIRTUAL_IP_DEVICE, Network, NetworkChanges, read_network
 from dqlite_py.lib.system.tls.trust import verifying_context
 
 DEVICE: Final = VIRTUAL_IP_DEVICE
-RUNTIME_DIRECTORY: Final = Path("/run/dqlite-py.virtual-ip")
-PROBLEM_FILE: Final = RUNTIME_DIRECTORY / "problem"  # empty while this machine can take the address
-_HEALTH_FILE: Final = RUNTIME_DIRECTORY / "health"
+PROBLEM_FILE: Final = VIRTUAL_IP_DIRECTORY / "problem"  # empty while this machine can take the address
+_HEALTH_FILE: Final = VIRTUAL_IP_DIRECTORY / "health"
 _CHECK_INTERVAL_S: Final = 1.0
 _CHECK_TIMEOUT_S: Final = 2.0
 _UNREADY_GRACE_S: Final = 2.5  # an election in the datastore should not move the address
@@ -172,11 +172,15 @@ def _configure_device(address: str) -> None:
 
 @contextmanager
 def _running(keepalived: str, address: str, interface: str) -> Iterator[subprocess.Popen[bytes]]:
-    file = RUNTIME_DIRECTORY / "keepalived.conf"
+    file = VIRTUAL_IP_DIRECTORY / "keepalived.conf"
     version = subprocess.check_output([keepalived, "--version"], stderr=subprocess.STDOUT, text=True)  # noqa: S603
     _publish(file, configuration(address, interface, version))
     words = [keepalived, "--vrrp", "--dont-fork", "--dont-respawn", "--log-console", "--no-syslog"]
-    words += [f"--use-file={file}", f"--pid={RUNTIME_DIRECTORY}/main.pid", f"--vrrp_pid={RUNTIME_DIRECTORY}/vrrp.pid"]
+    words += [
+        f"--use-file={file}",
+        f"--pid={VIRTUAL_IP_DIRECTORY}/main.pid",
+        f"--vrrp_pid={VIRTUAL_IP_DIRECTORY}/vrrp.pid",
+    ]
     with subprocess.Popen(words) as process:  # noqa: S603
         try:
             yield process

@@ -24,6 +24,7 @@ DEFAULT_CLIENT_PORT: Final = 2379
 PROXY_PORT: Final = 2378  # k3s itself uses 2381, 2382, 2399 and 2400
 PROXY_UNIT: Final = "dqlite-py.proxy.service"  # the dot keeps it apart from the units of instances
 ADDRESS_UNIT: Final = "dqlite-py.address"  # a path unit and its service
+VIRTUAL_IP_DIRECTORY: Final = Path("/run/dqlite-py.virtual-ip")  # the runtime directory of keepalived
 UMASK: Final = 0o022  # the service's user must be able to read what root creates
 _INSTANCE_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,19}[a-z0-9])?")  # a user name has at most 32 characters
 _ETC: Final = Path("/etc")

@@ -14,8 +14,8 @@ from typing import Final
 from dqlite_py.admin.installer import unit_steps
 from dqlite_py.admin.installer.credentials import system_tool
 from dqlite_py.admin.installer.k3s.configuration import K3S_UNIT, K3s
-from dqlite_py.admin.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY, link_of
-from dqlite_py.admin.installer.layout import Layout, Program
+from dqlite_py.admin.installer.keepalived import DEVICE, PROBLEM_FILE, link_of
+from dqlite_py.admin.installer.layout import VIRTUAL_IP_DIRECTORY, Layout, Program
 from dqlite_py.admin.installer.ownership import STRANGERS
 from dqlite_py.admin.installer.removal import is_systemd_running, remove_unit_files
 from dqlite_py.admin.installer.service_unit import is_service_running
@@ -159,7 +159,7 @@ Restart=always
 RestartSec=2
 KillMode=mixed
 TimeoutStopSec=5
-RuntimeDirectory={RUNTIME_DIRECTORY.name}
+RuntimeDirectory={VIRTUAL_IP_DIRECTORY.name}
 # A busy machine must still send its advertisements in time.
 Nice=-10
 

@@ -10,11 +10,9 @@ from typing import Final
 
 import click
 
-from dqlite_py.admin.installer.k3s.shared_settings import VIRTUAL_IP
-from dqlite_py.admin.installer.keepalived import RUNTIME_DIRECTORY
+from dqlite_py.admin.installer.layout import VIRTUAL_IP_DIRECTORY
 from dqlite_py.admin.remote.endpoints import CallRefused
 from dqlite_py.admin.remote.rpc import call_first_available
-from dqlite_py.lib.system.address_choice import is_ip_address
 from dqlite_py.lib.system.escaping import printable
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.server.status.findings import ClusterView, ServerReport, member_name
@@ -80,9 +78,12 @@ def find_holders(view: ClusterView, refresh: Callable[[ClusterView], ClusterView
 
 def _recorded_address(view: ClusterView) -> str:
     is_reported = any(one.description.held_addresses or one.description.excluded_addresses for one in view.reports)
-    if not (is_reported or (view.reports and RUNTIME_DIRECTORY.exists())):
+    if not (is_reported or (view.reports and VIRTUAL_IP_DIRECTORY.exists())):
         return ""
-    from dqlite_py.admin.installer.k3s.state import RECORD_KEY, parse_record  # other clusters do not need this module
+    # Other clusters do not need these modules.
+    from dqlite_py.admin.installer.k3s.shared_settings import VIRTUAL_IP
+    from dqlite_py.admin.installer.k3s.state import RECORD_KEY, parse_record
+    from dqlite_py.lib.system.address_choice import is_ip_address
 
     request = rpc_pb2.RangeRequest(key=RECORD_KEY, serializable=True)
     try:

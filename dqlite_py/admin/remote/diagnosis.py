@@ -11,7 +11,7 @@ import json
 import socket
 import ssl
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -20,18 +20,19 @@ import click
 from dqlite_py.admin.remote.endpoints import (
     DEFAULT_CLIENT_PORT,
     PROBE_TIMEOUT_S,
-    UNIX_TLS_HOSTNAME,
+    RUN_STATUS_ADVICE,
     CallRefused,
     ServerTarget,
     has_endpoints_option,
 )
+from dqlite_py.admin.remote.sockets import connect_socket, host_of, open_stream, peer_certificate
 from dqlite_py.errors import DqliteError
 from dqlite_py.lib.config.loading import LOOPBACK_HOSTS
 from dqlite_py.lib.system.escaping import printable
 from dqlite_py.lib.system.local_faults import why_cannot_ask
 from dqlite_py.lib.system.tls.authority import UntrustedServer
-from dqlite_py.lib.system.tls.contexts import client_context, describe_tls_error
-from dqlite_py.lib.system.tls.der import CertificateInfo, read_certificate
+from dqlite_py.lib.system.tls.contexts import describe_tls_error
+from dqlite_py.lib.system.tls.der import CertificateInfo
 from dqlite_py.pb.sql_pb2 import Reason
 from dqlite_py.server.status.faults import FROZEN_ADVICE
 from dqlite_py.server.status.formatting import (
@@ -50,7 +51,6 @@ from dqlite_py.sql.session.port_probe import PortProtocol, greeting_for, protoco
 # grpcio reports a failed or broken connection with one of these codes, and without a server's prefix.
 CONNECTION_FAILURE_CODES: Final = frozenset({"UNAVAILABLE", "UNKNOWN", "INTERNAL"})
 SERVER_ERROR_PREFIXES: Final = ("etcdserver: ", "dqlite: ")
-RUN_STATUS_ADVICE = "run `dqlite-py status --cluster` to find the cause"
 OVER_QUOTA_TEXT: Final = "the database may have"  # SQLITE_FULL has other causes too
 QUOTA_ADVICE: Final = "delete rows, or raise the quota with `.quota NAME BYTES`"
 ADVICE_BY_REASON: Final = {
@@ -106,6 +106,10 @@ class FailureDiagnosis:
     remedy: str = ""
     is_permanent: bool = False
 
+    def describe(self, target: ServerTarget) -> str:
+        """Return one line with the server's address, the cause, and the remedy if there is one."""
+        return ": ".join(filter(None, (str(target), self.cause, self.remedy)))
+
 
 def diagnose_status(code: str, text: str, target: ServerTarget) -> FailureDiagnosis:
     """Return the cause of a call that grpcio has ended with the status named ``code``, with advice.
@@ -150,7 +154,7 @@ def explain_driver_error(error: Exception, target: ServerTarget) -> click.ClickE
     elif origin.sqlite_errorname == "SQLITE_FULL" and OVER_QUOTA_TEXT in str(origin):
         remedy = QUOTA_ADVICE
     elif origin.status_code == "UNAVAILABLE" and not remedy and (probed := diagnose_connection(target)).cause:
-        return click.ClickException(": ".join(filter(None, (str(target), probed.cause, probed.remedy))))
+        return click.ClickException(probed.describe(target))
     return click.ClickException(f"{message}. {capitalize(remedy)}" if remedy else message)
 
 
@@ -161,17 +165,6 @@ def _exception_chain(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__context__
 
 
-def fetch_server_certificate(target: ServerTarget) -> CertificateInfo | None:
-    """Return the certificate that a server presents, or None if it has none. Blocks."""
-    if target.tls is None:
-        return None
-    try:
-        with _opened(target, verify=False) as stream:
-            return _certificate(stream)
-    except (OSError, UntrustedServer, DqliteError):
-        return None
-
-
 def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
     """Probe the server ``target`` to find out why a connection to it failed.
 
@@ -179,7 +172,7 @@ def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
     seconds.
     """
     try:
-        _connect(target).close()
+        connect_socket(target).close()
     except (ConnectionRefusedError, FileNotFoundError):
         if _is_default_local(target) and _is_witness_here():
             return FailureDiagnosis(
@@ -210,7 +203,7 @@ def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
 def _is_default_local(target: ServerTarget) -> bool:
     """Return whether ``target`` is the default client address on this machine."""
     port = target.address.rpartition(":")[2]
-    return _host(target) in LOOPBACK_HOSTS and port == str(DEFAULT_CLIENT_PORT)
+    return host_of(target) in LOOPBACK_HOSTS and port == str(DEFAULT_CLIENT_PORT)
 
 
 def _is_witness_here() -> bool:
@@ -240,15 +233,15 @@ def _diagnose_tls(target: ServerTarget) -> FailureDiagnosis:
         remedy = f"use {url}, and pass its CA certificate with --cacert FILE"
         return FailureDiagnosis("the server requires TLS", remedy, is_permanent=True)
     try:
-        with _opened(target, verify=False) as stream:
-            certificate = _certificate(stream)
+        with open_stream(target, verify=False) as stream:
+            certificate = peer_certificate(stream)
             _fetch_version_page(stream)  # in TLS 1.3, a client certificate is rejected only now
     except (ssl.SSLError, UntrustedServer) as error:
         reason = describe_tls_error(error) if isinstance(error, ssl.SSLError) else str(error)
         return FailureDiagnosis(reason, "" if target.tls.cert else "pass a client certificate with --cert and --key")
     if not target.tls.insecure_skip_verify:
         try:
-            with _opened(target, verify=True):
+            with open_stream(target, verify=True):
                 pass
         except UntrustedServer as error:
             return FailureDiagnosis(str(error), _remedy(str(error), certificate))
@@ -264,7 +257,7 @@ def _wrong_port(target: ServerTarget) -> FailureDiagnosis:
     """
     if _speaks(target, PortProtocol.HTTP2):
         return FailureDiagnosis()
-    with _opened(target, verify=False) as stream:
+    with open_stream(target, verify=False) as stream:
         page = _fetch_version_page(stream)
     if page is None and _is_peer_port(target):
         return FailureDiagnosis("this is the peer port", CLIENT_PORT_ADVICE, is_permanent=True)
@@ -303,61 +296,16 @@ def _url(target: ServerTarget, scheme: str) -> str:
     return f"{scheme.replace('http', 'unix') if target.is_unix else scheme}://{target}"
 
 
-def _host(target: ServerTarget) -> str:
-    return UNIX_TLS_HOSTNAME if target.is_unix else target.address.rpartition(":")[0].strip("[]")
-
-
-def _connect(target: ServerTarget) -> socket.socket:
-    if not target.is_unix:
-        port = int(target.address.rpartition(":")[2])
-        return socket.create_connection((_host(target), port), PROBE_TIMEOUT_S)
-    raw = socket.socket(socket.AF_UNIX)
-    try:
-        raw.settimeout(PROBE_TIMEOUT_S)
-        raw.connect(target.address)
-    except OSError:
-        raw.close()
-        raise
-    return raw
-
-
-@contextmanager
-def _opened(target: ServerTarget, *, verify: bool, protocol: str = "http/1.1") -> Iterator[socket.socket]:
-    """Yield a socket that is connected to the server, with TLS if ``target`` uses it.
-
-    Raises UntrustedServer if the TLS handshake fails, and StartRefused if a certificate or key file
-    is unusable.
-    """
-    with _connect(target) as raw:
-        if target.tls is None:
-            yield raw
-            return
-        context = client_context(target.tls.files(), verify_server=verify, alpn=[protocol])
-        try:
-            stream = context.wrap_socket(raw, server_hostname=_host(target))
-        except ssl.SSLError as error:
-            raise UntrustedServer(describe_tls_error(error)) from error
-        with stream:
-            yield stream
-
-
 def _speaks(target: ServerTarget, protocol: PortProtocol) -> bool:
-    """Probe whether the port speaks ``protocol``. Raises like ``_opened``, or TimeoutError if it is silent."""
-    with _opened(target, verify=False, protocol="h2" if protocol is PortProtocol.HTTP2 else "http/1.1") as stream:
+    """Probe whether the port speaks ``protocol``. Raises like ``open_stream``, or TimeoutError if it is silent."""
+    with open_stream(target, verify=False, protocol="h2" if protocol is PortProtocol.HTTP2 else "http/1.1") as stream:
         try:
-            stream.sendall(greeting_for(protocol, _host(target)))
+            stream.sendall(greeting_for(protocol, host_of(target)))
             return protocol_of_reply(stream.recv(MAX_REPLY_BYTES)) is protocol
         except TimeoutError:
             raise
         except OSError:
             return False
-
-
-def _certificate(stream: socket.socket) -> CertificateInfo:
-    assert isinstance(stream, ssl.SSLSocket)
-    der = stream.getpeercert(binary_form=True)
-    assert der is not None, "a TLS server always presents a certificate"
-    return read_certificate(der)
 
 
 def _fetch_version_page(stream: socket.socket) -> dict[str, Any] | None:

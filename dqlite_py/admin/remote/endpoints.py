@@ -13,7 +13,6 @@ from getpass import GetPassWarning
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
-import grpc
 
 from dqlite_py.errors import DqliteError, InvalidSetting
 from dqlite_py.lib.config.endpoint import Endpoint
@@ -27,6 +26,8 @@ from dqlite_py.lib.system.tls.authority import (
 from dqlite_py.lib.system.tls.contexts import TlsFiles, client_context
 
 if TYPE_CHECKING:
+    import grpc
+
     from dqlite_py.sql.session.settings import Settings
     from dqlite_py.sql.session.transport import Transport
 
@@ -38,6 +39,7 @@ MAX_RESPONSE_BYTES = 2**31 - 1
 PROBE_TIMEOUT_S: Final = 3.0
 PING_AFTER_S: Final = 30.0
 PING_TIMEOUT_S: Final = 60.0  # the default of grpcio
+RUN_STATUS_ADVICE: Final = "run `dqlite-py status --cluster` to find the cause"
 
 
 class CallRefused(click.ClickException):
@@ -89,6 +91,8 @@ class ServerTarget:
         trusted as its own CA. Raises CallRefused if a TLS file is unusable, or if the server does
         not support TLS.
         """
+        import grpc  # the SQL shell and the offline commands do not need it
+
         name = f"unix:{self.address}" if self.is_unix else self.address
         options: list[tuple[str, Any]] = [
             ("grpc.max_receive_message_length", MAX_RESPONSE_BYTES),

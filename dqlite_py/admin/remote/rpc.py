@@ -11,7 +11,6 @@ import grpc
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from dqlite_py.admin.remote.diagnosis import diagnose_status
 from dqlite_py.admin.remote.endpoints import CallRefused, ServerTarget, current_credentials, parse_member_id
 from dqlite_py.lib.system.escaping import printable
 from dqlite_py.pb import rpc_pb2
@@ -114,6 +113,8 @@ def call_on_new_connection(target: ServerTarget, request: Message) -> Any:
 
 def _call_error(error: Any, target: ServerTarget) -> ServerCallFailed:
     """Convert a grpcio error to a ServerCallFailed with a diagnosis."""
+    from dqlite_py.admin.remote.diagnosis import diagnose_status  # its probes load two HTTP clients
+
     code = error.code()
     diagnosis = diagnose_status(code.name, error.details() or code.name, target)
     return ServerCallFailed(target, diagnosis.cause, diagnosis.remedy, code=code)

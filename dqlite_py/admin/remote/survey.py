@@ -9,9 +9,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
-from dqlite_py.admin.remote.diagnosis import RUN_STATUS_ADVICE, fetch_server_certificate
-from dqlite_py.admin.remote.endpoints import CallRefused, ClientTlsOptions, ServerTarget, parse_endpoints
+from dqlite_py.admin.remote.endpoints import (
+    RUN_STATUS_ADVICE,
+    CallRefused,
+    ClientTlsOptions,
+    ServerTarget,
+    parse_endpoints,
+)
 from dqlite_py.admin.remote.rpc import ServerCallFailed, ServerConnection
+from dqlite_py.admin.remote.sockets import fetch_server_certificate
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.server.status.findings import ADVERTISE_ADVICE, ClusterView, ServerReport, UnreachableServer
 from dqlite_py.server.status.formatting import LATE_RESPONSE_REASON

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.admin.installer.keepalived import DEVICE, PROBLEM_FILE, RUNTIME_DIRECTORY
+from dqlite_py.admin.installer.keepalived import DEVICE, PROBLEM_FILE
+from dqlite_py.admin.installer.layout import VIRTUAL_IP_DIRECTORY
 from dqlite_py.admin.installer.link_probes import vrrp_channel
 from dqlite_py.admin.installer.virtual_ip import VIRTUAL_IP_UNIT
 from harness.processes import eventually
@@ -125,7 +126,7 @@ FAULTS = {
     "k3s stops": ("systemctl stop k3s", "systemctl start k3s"),
     "k3s hangs": ("systemctl kill --signal=STOP k3s", "systemctl kill --signal=CONT k3s"),
     "k3s is not ready": ("touch /run/unready", "rm /run/unready"),
-    "keepalived is killed": (f"kill -9 $(cat {RUNTIME_DIRECTORY}/vrrp.pid)", "true"),
+    "keepalived is killed": (f"kill -9 $(cat {VIRTUAL_IP_DIRECTORY}/vrrp.pid)", "true"),
     "the unit is killed": (f"systemctl kill --signal=KILL {VIRTUAL_IP_UNIT}", "true"),
     "the device is deleted": (f"ip link delete {DEVICE}", "true"),
 }
@@ -176,9 +177,9 @@ def test_the_address_survives_an_unready_cluster_and_moves_when_it_is_removed(ma
     for machine in servers:
         install(machine, IPV4)
     holder = wait_for_holder(client, servers, IPV4)
-    process = holder.check_output(f"cat {RUNTIME_DIRECTORY}/vrrp.pid")
+    process = holder.check_output(f"cat {VIRTUAL_IP_DIRECTORY}/vrrp.pid")
     install(holder, IPV4)
-    assert holder.check_output(f"cat {RUNTIME_DIRECTORY}/vrrp.pid") == process
+    assert holder.check_output(f"cat {VIRTUAL_IP_DIRECTORY}/vrrp.pid") == process
     holder.configure_network(f"echo 1 >/proc/sys/net/ipv4/conf/{DEVICE}/rp_filter")  # as udev may do
 
     for machine in servers:
