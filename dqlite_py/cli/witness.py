@@ -39,7 +39,8 @@ def exec_witness(flags: Mapping[str, Any], file: Mapping[str, Any]) -> NoReturn:
     os.set_inheritable(settings.fileno(), True)
     # Keep the working directory off sys.path, unless this program was found through it.
     where = [] if sys.path[0] == os.getcwd() else ["-P"]
-    command = [sys.executable, *where, "-m", __name__, str(settings.fileno())]
+    # The column numbers for tracebacks would take 0.3 MB.
+    command = [sys.executable, *where, "-Xno_debug_ranges", "-m", __name__, str(settings.fileno())]
     os.execve(sys.executable, command, os.environ | {"MALLOC_ARENA_MAX": "1"})  # noqa: S606
 
 
