@@ -35,12 +35,12 @@ scan() {
 
 # Python is always run with -I, so that it imports no modules from the current directory.
 find_python() {
-    candidates=${INSTALL_DQLITE_PY_PYTHON:-python3 python3.14 python3.13 python3.12 python3.11}
+    candidates=${INSTALL_DQLITE_PY_PYTHON:-python3 python3.14 python3.13 python3.12 python3.11 python3.15}
     if [ -n "${INSTALL_DQLITE_PY_PYTHON-}" ]; then set -- "$candidates"; else
         # shellcheck disable=SC2086 # these are words
         set -- $candidates
     fi
-    # lz4 and orjson have no wheels for Python 3.15, which therefore needs compilers and comes last.
+    # Some dependencies have no wheels for Python 3.15, which therefore comes last.
     for limit in '(3, 15)' '(4, 0)'; do
         check="import ensurepip, sys, venv; sys.exit(not (3, 11) <= sys.version_info < $limit)"
         for python in "$@"; do

@@ -66,6 +66,7 @@ Environment variables:
   INSTALL_DQLITE_PY_SKIP_ENABLE=true  Do not enable or start the service.
   INSTALL_DQLITE_PY_SKIP_START=true   Do not start the service.
   INSTALL_DQLITE_PY_UNPINNED=true     Let pip choose dependencies, without checking hashes.
+  INSTALL_DQLITE_PY_COMPILE=true      Let pip compile dependencies that have no wheel.
   AWS_*                               Stored for the service if this command names an S3 bucket.
   HTTP(S)_PROXY, NO_PROXY             Stored for the service if it needs them to reach that bucket.
   INSTALL_K3S_*, K3S_*                Passed to the installer of k3s, or named as ignored."""

@@ -23,6 +23,7 @@ from dqlite_py.admin.installer.dependencies import (
     UNPINNED_ADVICE,
     find_modules,
     install_extra,
+    install_wheels,
     is_pinned,
     pinned,
     pip_install,
@@ -97,16 +98,19 @@ def _bundle_steps(program: Program) -> Iterator[Step]:
 
 
 def _pip_steps(program: Program, package: str) -> Iterator[Step]:
-    pip, modules = pip_install(program), find_modules(program, "dqlite_py", "pip", *(one.module for one in EXTRAS))
-    if not {"dqlite_py", "pip"} <= modules:
+    # After a failed first installation, click is missing, and the next attempt may use another Python.
+    required = ("click", "dqlite_py", "pip")
+    pip, modules = pip_install(program), find_modules(program, *required, *(one.module for one in EXTRAS))
+    if not modules.issuperset(required):
         # Run through a link, or from another virtual environment, Python would not find its library.
         yield run(os.path.realpath(sys.executable), "-I", "-m", "venv", "--clear", str(program.prefix))
     if not is_pinned(os.environ):
         yield run(*pip, "--force-reinstall", "--no-deps", package)
-        yield run(*pip, package)
+        yield install_wheels(program, [package], os.environ, "pip cannot install the dependencies")
         return
     # The dependencies come first, so that a refused download leaves the program as it was.
-    yield run(*pip, *pinned("runtime"), failure=f"pip cannot install the pinned dependencies; {UNPINNED_ADVICE}")
+    failure = "pip cannot install the pinned dependencies"
+    yield install_wheels(program, pinned("runtime"), os.environ, failure)
     yield from (install_extra(program, extra, os.environ) for extra in EXTRAS if extra.module in modules)
     words = [*pip, "--force-reinstall", "--no-deps", "--no-build-isolation", package]
     if package.removesuffix("[speed]").endswith(".whl"):

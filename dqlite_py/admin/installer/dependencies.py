@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import filecmp
 import os
+import re
+import shlex
 import subprocess
-from collections.abc import Collection, Mapping
+import sys
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -15,9 +18,14 @@ import dqlite_py
 from dqlite_py.admin.installer.layout import Program
 from dqlite_py.admin.installer.settings import Settings
 from dqlite_py.admin.installer.steps import Step, run, say
+from dqlite_py.errors import StartRefused
 
 UNPINNED_ADVICE: Final = "if these versions are not available for this machine, set INSTALL_DQLITE_PY_UNPINNED=true"
 _PINS: Final = Path(dqlite_py.__file__).parent / "requirements"
+_UNPINNED_VARIABLE: Final = "INSTALL_DQLITE_PY_UNPINNED"
+_COMPILE_VARIABLE: Final = "INSTALL_DQLITE_PY_COMPILE"
+_NO_DISTRIBUTION: Final = re.compile(r"No matching distribution found for ([^\s;]+)")
+_INDEX_FAILURE: Final = re.compile(r"Retrying|Could not fetch|40[13] Error")  # pip then finds no distribution either
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +46,7 @@ EXTRAS: Final = (S3, ENCRYPTION, REGEXP)
 
 def is_pinned(environment: Mapping[str, str]) -> bool:
     """Return whether pip must install the pinned versions and check their hashes."""
-    return environment.get("INSTALL_DQLITE_PY_UNPINNED") != "true"
+    return environment.get(_UNPINNED_VARIABLE) != "true"
 
 
 def pip_install(program: Program) -> list[str]:
@@ -49,6 +57,35 @@ def pip_install(program: Program) -> list[str]:
 def pinned(group: str) -> list[str]:
     """Return pip's arguments for one file of dqlite_py/requirements."""
     return ["--require-hashes", "--requirement", str(_PINS / f"{group}.txt")]
+
+
+def install_wheels(program: Program, arguments: Sequence[str], environment: Mapping[str, str], failure: str) -> Step:
+    """Return the step that installs dependencies with pip, which compiles none unless the operator allows it.
+
+    The step raises StartRefused with ``failure``, and names the package if a missing wheel is the cause.
+    """
+    if environment.get(_COMPILE_VARIABLE) == "true":
+        return run(*pip_install(program), *arguments, failure=failure)
+    words = [*pip_install(program), "--only-binary=:all:", *arguments]
+    return Step(f"run {shlex.join(words)}", partial(_run_pip, program, words, failure))
+
+
+def _run_pip(program: Program, words: Sequence[str], failure: str) -> None:
+    done = subprocess.run(  # noqa: S603
+        words, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, errors="replace", check=False
+    )
+    sys.stderr.write(done.stderr)
+    if not done.returncode:
+        return
+    if (missing := _NO_DISTRIBUTION.search(done.stderr)) and not _INDEX_FAILURE.search(done.stderr):
+        failure += (
+            f". pip finds no wheel of {missing[1]} for {program.interpreter} on {os.uname().machine}. If that Python "
+            "is very new, install an earlier one with its venv module, and repeat the command. Otherwise use a package "
+            f"or the single file, or install C and Rust compilers and set {_COMPILE_VARIABLE}=true"
+        )
+        if "--require-hashes" in words:
+            failure += f". If your index lacks only this version, set {_UNPINNED_VARIABLE}=true"
+    raise StartRefused(reason=failure)
 
 
 def find_modules(program: Program, *modules: str) -> frozenset[str]:
@@ -70,15 +107,15 @@ def has_other_code(program: Program) -> bool:
 
 def install_extra(program: Program, extra: Extra, environment: Mapping[str, str]) -> Step:
     """Return the step that installs or updates an extra. Only the one for REGEXP may fail."""
-    words = [*pip_install(program), *(pinned(extra.group) if is_pinned(environment) else [extra.requirement])]
+    arguments = pinned(extra.group) if is_pinned(environment) else [extra.requirement]
     if extra is REGEXP:  # it is not available for Alpine or 32-bit machines
-        words += ["--only-binary", "google-re2"]
+        words = [*pip_install(program), *arguments, "--only-binary", "google-re2"]
         return Step(run(*words).description, partial(_try_to_install_regexp, words), is_change=False)
     failure = (
         f"{extra.purpose} need the package {extra.module}, and pip cannot install it in {program.prefix}; "
         "the service's settings were not changed"
     )
-    return run(*words, failure=failure)
+    return install_wheels(program, arguments, environment, failure)
 
 
 def _try_to_install_regexp(words: list[str]) -> None:

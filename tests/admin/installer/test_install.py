@@ -170,6 +170,18 @@ def test_python_has_to_be_new_enough() -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize("has_earlier", [True, False])
+def test_a_default_python_without_wheels_is_the_last_choice(tmp_path: Path, has_earlier: bool) -> None:
+    newest = tmp_path / "python3"  # it fails the check for a version before 3.15
+    newest.write_text('#!/bin/sh\ncase $3 in *"(3, 15)"*) exit 1 ;; esac\necho "took python3"\n')
+    newest.chmod(0o755)
+    for version in range(11, 16):
+        (tmp_path / f"python3.{version}").symlink_to(sys.executable if has_earlier and version == 12 else "/bin/false")
+    done = install(*FIRST, PATH=f"{tmp_path}:/usr/bin:/bin")
+    assert ("took python3" in done.stdout, "--only-binary=:all:" in done.stdout) == (not has_earlier, has_earlier), done
+
+
+@pytest.mark.ci
 def test_a_newer_python_is_found_beside_an_old_python3(tmp_path: Path) -> None:
     (tmp_path / "python3").symlink_to("/bin/false")
     (tmp_path / "python3.14").symlink_to(sys.executable)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import shutil
+import subprocess
+import sys
 import tomllib
 import zipfile
 from pathlib import Path
@@ -13,7 +15,9 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from deploy.pin_requirements import PINS, all_requirements, features, groups
-from dqlite_py.admin.installer.dependencies import EXTRAS
+from dqlite_py.admin.installer.dependencies import EXTRAS, install_wheels
+from dqlite_py.admin.installer.layout import Program
+from dqlite_py.errors import StartRefused
 from harness import REPOSITORY
 from harness.systemd.machine import booted
 from tests.admin.installer.features import Build
@@ -54,6 +58,40 @@ def test_unpinned_extras_have_the_bounds_of_pyproject() -> None:
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
     for extra in EXTRAS:
         assert project["optional-dependencies"][extra.group] == [extra.requirement]
+
+
+@pytest.fixture
+def source_only(tmp_path: Path) -> list[str]:
+    """Return pip's arguments for a package that has no wheel. Its build creates the file ``built``, and fails."""
+    (source := tmp_path / "native-1.0").mkdir()
+    build_system = "[build-system]\nrequires = []\nbuild-backend = 'compiler'\nbackend-path = ['.']\n"
+    (source / "pyproject.toml").write_text(build_system)
+    (source / "compiler.py").write_text(f"open({str(tmp_path / 'built')!r}, 'w').close()\nraise SystemExit(1)\n")
+    shutil.make_archive(str(tmp_path / "index" / source.name), "gztar", tmp_path, source.name)
+    return ["--dry-run", "--no-index", f"--find-links={tmp_path / 'index'}", "native==1.0"]
+
+
+@pytest.mark.ci
+def test_a_missing_wheel_is_named_and_nothing_is_compiled(source_only: list[str], tmp_path: Path) -> None:
+    program = Program(Path(sys.prefix))
+    with pytest.raises(StartRefused, match=re.escape(f"no wheel of native==1.0 for {program.interpreter}")):
+        install_wheels(program, source_only, {}, "failed").apply()
+    assert not (tmp_path / "built").exists()
+
+
+@pytest.mark.ci
+def test_the_operator_can_allow_pip_to_compile(source_only: list[str], tmp_path: Path) -> None:
+    with pytest.raises(StartRefused):
+        install_wheels(Program(Path(sys.prefix)), source_only, {"INSTALL_DQLITE_PY_COMPILE": "true"}, "failed").apply()
+    assert (tmp_path / "built").exists()
+
+
+def test_an_unreachable_index_is_not_mistaken_for_a_missing_wheel(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = "WARNING: Retrying (Retry(total=0)) after a timeout\nERROR: No matching distribution found for h11\n"
+    monkeypatch.setattr(subprocess, "run", lambda words, **_: subprocess.CompletedProcess(words, 1, stderr=errors))
+    with pytest.raises(StartRefused) as refusal:
+        install_wheels(Program(Path(sys.prefix)), ["h11"], {}, "failed").apply()
+    assert refusal.value.reason == "failed"
 
 
 @pytest.fixture
