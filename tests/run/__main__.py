@@ -27,6 +27,7 @@ def parse_arguments() -> argparse.Namespace:
     scope.add_argument("--changed", action="store_true", help="run the tests for the changes since main")
     scope.add_argument("--ci", action="store_true", help="run the tests that tests/run/ci.py selects")
     scope.add_argument("--record", action="store_true", help=f"update {durations.RECORD.name} if all tests pass")
+    parser.add_argument("--no-core", action="store_true", help="leave out the tests that `make test` has run")
     parser.add_argument("-x", "--exitfirst", action="store_true", help="stop at the first failure")
     parser.add_argument("--processes", type=int, choices=range(1, MAX_PROCESSES + 1), default=PROCESSES)
     parser.add_argument("--allowed-skips", metavar="FILE", help="see tests/kit/requirements.py")
@@ -38,6 +39,8 @@ def parse_arguments() -> argparse.Namespace:
     long.add_argument("--seed-offset", metavar="N")
     long.add_argument("--no-nightly", action="store_true")
     arguments = parser.parse_args()
+    if arguments.no_core and arguments.record:
+        parser.error("--record needs the core level too; omit --no-core")
     for path in arguments.paths:
         if not files_below([path]):
             parser.error(f"{path} has no test files of this project")
@@ -56,6 +59,7 @@ def pytest_options(arguments: argparse.Namespace) -> list[str]:
     values = {"allowed-skips": arguments.allowed_skips, "seeds": arguments.seeds, "seed-offset": arguments.seed_offset}
     options = [f"--{name}={value}" for name, value in values.items() if value is not None]
     options += ["--long", "--override-ini=faulthandler_timeout=1800"] * arguments.long
+    options += ["--no-core"] * arguments.no_core
     return options + ["--exitfirst"] * arguments.exitfirst + ["--no-nightly"] * arguments.no_nightly
 
 
@@ -124,7 +128,8 @@ def main() -> int:
         return 2
     chosen = levels_by_file(files, levels, selection)
     long = ["long"] * arguments.long
-    expected_s = {file: durations.expected_s(costs, file, [*its, *long]) for file, its in chosen.items()}
+    done = {"core"} if arguments.no_core else set()
+    expected_s = {file: durations.expected_s(costs, file, [*({*its} - done), *long]) for file, its in chosen.items()}
     groups = durations.distribute(expected_s, arguments.processes)
     minutes = sum(expected_s.values()) / PROCESSES / 60
     estimate = "" if long else f", which takes about {max(minutes, 1):.0f} min on two cores"
@@ -135,7 +140,8 @@ def main() -> int:
     for missing in missing_requirements(event.skip_reason for event in result.events):
         print(f"{missing.tests:5} skipped for {missing.name}: {missing.reason}")
     uncollected = [file for file in files if file not in chosen]
-    print(summary(result.events, uncollected, costs, time.monotonic() - started_s))
+    own_events = [event for event in result.events if event.level not in done]
+    print(summary(own_events, uncollected, costs, time.monotonic() - started_s))
     if arguments.record and not long:
         durations.save_report(result.events)
         print(f"{durations.REPORT.relative_to(ROOT)} has the duration of each test.")
@@ -145,7 +151,7 @@ def main() -> int:
             arguments.passed.write_text("\n".join(sorted(passed | result.passed_files)))
         print("The test run failed.")
         return 1
-    if untested := changes.untested(ROOT, changed, tested):
+    if untested := changes.untested(ROOT, changed, tested | {one.file for one in result.events if one.level in done}):
         print(f"No test ran for these changed files: {' '.join(untested)}")
     if arguments.record:
         durations.save(result.events, levels=long or QUICK_LEVELS)

@@ -41,6 +41,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="PATH",
         help="ignore --level for the tests whose path begins with PATH",
     )
+    parser.addoption("--no-core", action="store_true", help="leave out the core level, even with --whole")
     parser.addoption("--long", action="store_true", help="run the tests marked `long` too")
 
 
@@ -77,6 +78,8 @@ def _is_requested(item: pytest.Item) -> bool:
     options = item.config.option
     if item.stash[LEVEL] == "long":
         return options.long
+    if item.stash[LEVEL] == "core" and options.no_core:
+        return False
     return item.stash[LEVEL] in (options.level or QUICK_LEVELS) or item.nodeid.startswith(tuple(options.whole))
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.run import durations, shards
+from tests.run import ci, durations, shards
 from tests.run.__main__ import main, summary
 from tests.run.events import Event
 
@@ -104,6 +106,8 @@ def names(result, outcome):
         (["--level=extended"], EXTENDED),
         ([], QUICK),
         (["--level=core", "--whole=test_0.py"], QUICK),
+        (["--level=core", "--level=ci", "--no-core"], CI),
+        (["--level=core", "--level=ci", "--no-core", "--whole=test_0.py"], CI | EXTENDED),
     ],
 )
 def test_a_level_deselects_the_other_tests_and_skips_none(run, options, expected):
@@ -200,6 +204,45 @@ def test_the_runner_skips_the_files_that_have_passed_and_adds_to_their_list(tmp_
     monkeypatch.setattr(sys, "argv", ["run", f"--passed={listing}", *(str(ROOT / file) for file in files)])
     assert [main(), main()] == [1, 1]
     assert (started, listing.read_text().split()) == ([files, files[1:]], files)
+
+
+def run_ci_script(directory, failing_target=""):
+    """Run .ci/run with a `make` that only records its arguments. Return its exit code, and these arguments."""
+    (directory / ".ci").mkdir()
+    (directory / ".ci/run").write_text((ROOT / ".ci/run").read_text())
+    for name in ("tools", "raft-testdata"):
+        (directory / ".ci" / name).touch()
+    (directory / "make").write_text(f'#!/bin/sh\necho "$*" >>calls\n[ "$1" != "{failing_target}" ]\n')
+    (directory / "make").chmod(0o755)
+    environment = {"PATH": f"{directory}:{os.environ['PATH']}"}
+    code = subprocess.run(["sh", ".ci/run"], cwd=directory, env=environment, check=False).returncode
+    return code, [
+        shlex.split(line.replace("TEST_OPTIONS=", "")) for line in (directory / "calls").read_text().splitlines()
+    ]
+
+
+@pytest.mark.parametrize(("failing_target", "code"), [("", 0), ("test", 1), ("test-all", 1)])
+def test_ci_runs_make_test_and_then_the_other_levels_and_fails_if_either_does(tmp_path, failing_target, code):
+    skips = "--allowed-skips=.ci/allowed-skips"
+    calls = [["libraries"], ["lint"], ["test", skips], ["test-all", "--ci", "--no-core", skips]]
+    assert run_ci_script(tmp_path, failing_target) == (code, calls)
+
+
+def test_a_run_without_the_core_level_has_the_same_files_and_options_otherwise(monkeypatch):
+    started = []
+
+    def record(_root, groups, options):
+        started.append(({file for group in groups for file in group}, set(options)))
+        return shards.Result([Event("a.py::a", "passed")], is_success=True, passed_files=frozenset())
+
+    monkeypatch.setattr(shards, "run", record)
+    monkeypatch.setattr(ci, "changes_since_base", lambda _root: ([], False))
+    for more in ([], ["--no-core"]):
+        monkeypatch.setattr(sys, "argv", ["run", "--ci", "--allowed-skips=FILE", *more])
+        assert main() == 0
+    (files, options), without_core = started
+    assert "--allowed-skips=FILE" in options
+    assert without_core == (files, {*options, "--no-core"})
 
 
 def test_the_first_failure_stops_the_other_processes_on_request(run):
