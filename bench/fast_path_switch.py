@@ -22,11 +22,10 @@ from dqlite_py.etcd.auth.state import Caller
 from dqlite_py.etcd.kv import bulk_encoding, compactor, service, validation
 from dqlite_py.etcd.kv.row_cache import EncodedRowCache
 from dqlite_py.etcd.kv.service import KvService
-from dqlite_py.etcd.watch import history
 from dqlite_py.lib.http.h1 import Http1Protocol
 from dqlite_py.lib.http.h2_protocol import H2Protocol
 from dqlite_py.lib.sqltext import inserts
-from dqlite_py.pb import kv_pb2, rpc_pb2
+from dqlite_py.pb import rpc_pb2
 from dqlite_py.server.api.sql_http import handler
 from dqlite_py.sql.service.inline_query import InlineQueryRunner
 from dqlite_py.sql.session.queries import QueryRunner
@@ -52,12 +51,6 @@ async def _general_write(run: Any, *_: object) -> Any:
     return run
 
 
-def _encode_with_protobuf(key: bytes, created: int, modified: int, version: int, lease: int, value: bytes) -> bytes:
-    return kv_pb2.KeyValue(
-        key=key, create_revision=created, mod_revision=modified, version=version, value=value, lease=lease
-    ).SerializeToString()
-
-
 def _unbatched_range(
     self: KvService, request: rpc_pb2.RangeRequest, caller: Caller | None = None
 ) -> Awaitable[rpc_pb2.RangeResponse]:
@@ -76,11 +69,9 @@ PATCHES = {
     "bulk-range": Patch(bulk_encoding, bulk_encoding.read_range_as_protobuf, _decline),
     "row-cache": Patch(EncodedRowCache, EncodedRowCache.begin_page, _decline),
     "bulk-hash": Patch(bulk_encoding, bulk_encoding.encode_rows_for_hash, _decline),
-    "bulk-events": Patch(bulk_encoding, bulk_encoding.encode_watch_events, _decline),
     "index-scan": Patch(compactor, compactor.is_index_scan_cheaper, _decline),
     "single-read": Patch(handler, handler.serve_single_read, _decline_async),
     "single-write": Patch(handler, handler.execute_single_write, _general_write),
-    "key-value-encoding": Patch(history, history.encode_key_value, _encode_with_protobuf),
 }
 
 

@@ -399,11 +399,11 @@ class ReplicaPort(Protocol):
         it must have no side effects.
         """
 
-    def read_inline(self, query: Callable[[SqlConnection], T]) -> T:
+    def read_inline(self, query: Callable[[SqlConnection], T], *, is_one_statement: bool = False) -> T:
         """Run ``query`` on the primary (etcd) database directly on the event loop, and return its result.
 
         Use this only for queries that touch few rows. On a leader, the query may see uncommitted
-        writes.
+        writes. With ``is_one_statement``, each statement is a transaction of its own, which is faster.
         """
 
     async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:

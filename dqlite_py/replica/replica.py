@@ -389,7 +389,7 @@ class Replica:
                 # A snapshot is replacing the database.
                 await asyncio.sleep(0)  # pragma: no cover - concurrent file swap
 
-    def read_inline(self, query: Callable[[SqlConnection], T]) -> T:
+    def read_inline(self, query: Callable[[SqlConnection], T], *, is_one_statement: bool = False) -> T:
         """Query the primary (etcd) database on the event loop.
 
         The query must touch only a few rows.
@@ -398,7 +398,7 @@ class Replica:
         if hosted is None:
             raise NoLeader
         try:
-            return hosted.db.read_inline(query)
+            return hosted.db.read_inline(query, is_one_statement=is_one_statement)
         except CorruptFile as error:  # pragma: no cover - rare corruption
             if self._components.databases.try_repair(error):
                 raise ReadInterrupted from error

@@ -59,7 +59,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="slow-watcher-skips-a-revision",
-        within="WatchHub._dispatch_to_watcher",
+        within="WatchHub._dispatch_chunk",
         old="self._mark_unsynced(watcher, revision)",
         new="",
         slip="a full queue drops what does not fit",

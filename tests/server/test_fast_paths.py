@@ -139,15 +139,6 @@ def random_write(client: EtcdClient, rng: Random, lease: int) -> Any:
     )
 
 
-def watch_events(client: EtcdClient, first: int, last: int, *, prev_kv: bool) -> list[Any]:
-    events: list[Any] = []
-    with client.watch(TIMEOUT_S) as watch:
-        watch.watch_key(*ALL_KEYS.values(), start_revision=first, prev_kv=prev_kv)
-        while not events or events[-1].kv.mod_revision < last:
-            events += next(watch).events
-    return events
-
-
 def etcd_program(server: ServerProcess, rng: Random) -> Iterator[object]:
     client, lease = server.client, rng.randrange(1, 1 << 62)
     first = client.grant(3600, lease).header.revision + 1
@@ -160,28 +151,12 @@ def etcd_program(server: ServerProcess, rng: Random) -> Iterator[object]:
             yield comparable(rpc.RangeResponse.FromString(data))
             yield comparable(client.call(rpc.RangeRequest(limit=rng.randrange(30), **ALL_KEYS)))
     last = client.revision()
-    for prev_kv in (False, True):
-        yield watch_events(client, first, last, prev_kv=prev_kv)
     yield comparable(client.hash_kv())
     client.compact(rng.randrange(first, last))
     yield comparable(client.hash_kv())
 
 
-def live_watch_program(server: ServerProcess, rng: Random) -> Iterator[object]:
-    client, lease = server.client, rng.randrange(1, 1 << 62)
-    delivered = client.grant(3600, lease).header.revision
-    with client.watch(TIMEOUT_S) as watch:
-        watch.watch_key(*ALL_KEYS.values(), prev_kv=True)
-        for _ in range(60):
-            revision = random_write(client, rng, lease).header.revision
-            while delivered < revision:
-                events = next(watch).events
-                delivered = events[-1].kv.mod_revision
-                yield from events
-
-
 PROGRAMS: dict[Program, set[str]] = {
-    live_watch_program: {"key-value-encoding"},
     driver_program: {"grpc", "inline-query", "query-cache", "merged-inserts"},
     http_program: {"http1", "single-read", "single-write"},
     etcd_program: {
@@ -191,8 +166,6 @@ PROGRAMS: dict[Program, set[str]] = {
         "bulk-range",
         "row-cache",
         "bulk-hash",
-        "bulk-events",
-        "key-value-encoding",
         "index-scan",
     },
 }

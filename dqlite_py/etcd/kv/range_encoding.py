@@ -33,11 +33,6 @@ def encode_varint(number: int) -> bytes:
     return b"%c%b" % (number & 0x7F | 0x80, encode_varint(number >> 7))
 
 
-VARINT_TABLE_SIZE = 1 << 12
-# A lookup is faster than encoding.
-VARINT_TABLE = tuple(map(encode_varint, range(VARINT_TABLE_SIZE)))
-
-
 def field_header(tag: bytes, size_bytes: int) -> bytes:
     """Return the tag and length that precede a length-delimited protobuf field."""
     return tag + encode_varint(size_bytes)
@@ -47,19 +42,6 @@ def encode_key_value(
     key: bytes, create_revision: int, mod_revision: int, version: int, lease: int, value: bytes
 ) -> bytes:
     """Return a serialized KeyValue message with these fields."""
-    size_bytes = len(value)
-    if not lease and size_bytes > 0 and 0 < version < VARINT_TABLE_SIZE > len(key):
-        # The common case. Encoding it by hand takes half the time, which matters for millions of
-        # rows.
-        return b"\n%b%b\x10%b\x18%b %b*%b%b" % (
-            VARINT_TABLE[len(key)],
-            key,
-            encode_varint(create_revision),
-            encode_varint(mod_revision),
-            VARINT_TABLE[version],
-            VARINT_TABLE[size_bytes] if size_bytes < VARINT_TABLE_SIZE else encode_varint(size_bytes),
-            value,
-        )
     return kv_pb2.KeyValue(
         key=key, create_revision=create_revision, mod_revision=mod_revision, version=version, value=value, lease=lease
     ).SerializeToString()

@@ -1,36 +1,34 @@
 """The watch hub, which delivers committed changes to all watchers on one member.
 
-The hub reads each new revision from the database once, finds the watchers whose ranges match, and
-queues responses on their streams. If a stream's queue is full, the hub stops sending new events to
-the affected watcher. That watcher is then *unsynced*, and later catches up from the database. A
-slow client therefore delays no other client, and memory does not grow with its lag.
+The hub reads each new revision from the database once, normally in the call that applies it. It finds
+the watchers whose ranges match, and queues responses on their streams. If a stream's queue is full,
+the hub stops sending new events to the affected watcher. That watcher is then *unsynced*, and later
+catches up from the database. A slow client therefore delays no other client, and memory does not
+grow with its lag.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
-from dqlite_py.errors import ServerStopped
+from dqlite_py.errors import DqliteError, ServerStopped
 from dqlite_py.etcd.kv.machine import EtcdStateMachine
 from dqlite_py.etcd.kv.revision_scan import READ_RETRY_DELAY_S
-from dqlite_py.etcd.kv.store import NEVER_COMPACTED, OPEN_RANGE_END
+from dqlite_py.etcd.kv.store import MAIN_REVISION_SHIFT, NEVER_COMPACTED, OPEN_RANGE_END
 from dqlite_py.etcd.watch.history import (
     CHUNK_BYTES,
-    HEADER_TAG,
+    NO_PREV_KV,
     TRANSIENT_READ_ERRORS,
-    BulkEventChunk,
     EncodedEvent,
     EventChunk,
     HistoryReader,
     WatchFilter,
-    encode_message_field,
-    read_bulk_event_chunk,
     read_event_chunk,
+    read_watched_chunk,
 )
 from dqlite_py.etcd.watch.large_revision import LargeRevision
 from dqlite_py.etcd.watch.stream import (
@@ -47,16 +45,14 @@ from dqlite_py.lib.seams import Random
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort, SqlConnection
 
-T = TypeVar("T")
-
-MAX_INLINE_REVISIONS = 32  # fewer revisions than this are read on the event loop
+MAX_INLINE_REVISIONS = 64  # fewer revisions than this are read on the event loop
 MAX_INLINE_BACKLOG = 128  # fewer undelivered revisions than this are read there in several steps
+MAX_DIRECT_EVENTS = 256  # after so many, the task takes over once, so a long run of entries cannot block the loop
 MIN_LARGE_CHUNK_BYTES = 32 * 1024  # read at a time from a large revision, however many streams there are
 PROGRESS_JITTER = 0.1  # fraction of the progress interval (etcd behaviour)
 PROGRESS_SLOTS = 8  # slots per progress interval; the streams of one slot are notified together
 STREAMS_PER_YIELD = 64  # streams notified before yielding to the event loop
-_ALL_KEYS = WatchFilter(OPEN_RANGE_END, OPEN_RANGE_END)
-_ALL_KEYS_WITH_PREV_KV = _ALL_KEYS._replace(with_prev_kv=True)
+_ALL_KEYS = WatchFilter(OPEN_RANGE_END, OPEN_RANGE_END, with_prev_kv=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,12 +101,12 @@ class WatchHub:
         # Synced watchers have been sent all events up to here.
         self.delivered_revision = machine.revision
         self._new_revision = asyncio.Event()
-        self._is_idle = False  # every committed revision has been delivered
+        self._is_idle = False  # every committed revision has been delivered, and the task waits
+        self._max_direct_total = 0  # the value of ``events_total`` at which the task takes over
         # Streams that wait for a catch-up worker, each at most once.
         self._ready: deque[WatchStream] = deque()
         self._work = asyncio.Semaphore(0)  # counts the entries of ``_ready``
-        self._head = rpc.ResponseHeader()
-        self._header = b""  # ``_head``, serialized as a field of a WatchResponse
+        self._header = rpc.WatchResponse()  # has no other field
         self._stopped = False
         # Cleared from a change of permissions until all watchers are checked again.
         self._authorized = asyncio.Event()
@@ -125,12 +121,21 @@ class WatchHub:
         self.unsynced_total = 0
 
     # --- used by the server -----------------------------------------------------------------------
-    def on_revision(self, _revision: int) -> None:
-        """Notify the hub that the committed revision has advanced. Call it on the event loop."""
-        if self._is_idle and not self._index.watcher_count and not self._progress_requests:
-            self.delivered_revision = self.machine.revision  # no watchers, so do not wake the task
-        else:
-            self._new_revision.set()
+    def on_revision(self, revision: int) -> None:
+        """Deliver the events up to the newly committed ``revision``, or wake the task that does.
+
+        Call it on the event loop, when the state machine has adopted the revision. It never raises
+        the error of a read.
+        """
+        if self._is_idle:
+            if not self._index.watcher_count:
+                self.delivered_revision = revision
+            elif self._authorized.is_set() and self.events_total < self._max_direct_total:
+                self._dispatch_directly(self.delivered_revision + 1, revision)
+            if self.delivered_revision == revision:
+                return
+        self._is_idle = False
+        self._new_revision.set()
 
     async def run(self) -> None:
         """Deliver events until cancelled, then end every open stream with ServerStopped."""
@@ -232,13 +237,11 @@ class WatchHub:
     # --- used by streams --------------------------------------------------------------------------
     def encoded_header(self, revision: int) -> bytes:
         """Return a response header with ``revision``, serialized as a field of a WatchResponse."""
-        head, term = self._head, self._replica.term
-        if not self._header or head.revision != revision or head.raft_term != term:
-            if not head.member_id:
-                head.cluster_id, head.member_id = self._replica.cluster_id, self._replica.member_id
-            head.revision, head.raft_term = revision, term
-            self._header = encode_message_field(HEADER_TAG, head.SerializeToString())
-        return self._header
+        head = self._header.header
+        if not head.member_id:
+            head.cluster_id, head.member_id = self._replica.cluster_id, self._replica.member_id
+        head.revision, head.raft_term = revision, self._replica.term
+        return self._header.SerializeToString()
 
     async def read_events(self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int) -> EventChunk:
         """Read about ``max_bytes`` of events from the revisions ``first`` to ``last``, for a lagging watcher.
@@ -255,23 +258,6 @@ class WatchHub:
             span = (first, last)
             return read_event_chunk(session, self._history, watch_filter, span, max_bytes, machine.compact_revision)
 
-        return await self._read(query, first, last)
-
-    async def read_bulk_events(
-        self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int
-    ) -> BulkEventChunk:
-        """Read about ``max_bytes`` of events for a watcher that is catching up, as one byte string.
-
-        The events come from the revisions ``first`` to ``last``, and are serialized as
-        WatchResponse fields.
-        """
-
-        def query(session: SqlConnection) -> BulkEventChunk:
-            return read_bulk_event_chunk(session, self._history, watch_filter, (first, last), max_bytes)
-
-        return await self._read(query, first, last)
-
-    async def _read(self, query: Callable[[SqlConnection], T], first: int, last: int) -> T:
         has_many_rows = partial(self._history.has_many_rows, first=first, last=last)
         if last - first < MAX_INLINE_REVISIONS and not self._replica.read_inline(has_many_rows):
             return self._replica.read_inline(query)
@@ -330,7 +316,23 @@ class WatchHub:
         else:
             self._progress_requests.setdefault(stream, self.machine.revision)
 
-    # --- tasks ---------------------------------------------------------------------------------
+    # --- delivering new revisions -----------------------------------------------------------------
+    def _dispatch_directly(self, first: int, last: int) -> None:
+        """Deliver one chunk of the revisions ``first`` to ``last`` if that is quick and needs no transaction.
+
+        Compaction deletes only rows below the committed compact revision, which cannot advance during
+        this call. The rows of later revisions, and their previous values, are therefore all there.
+        """
+        if last - first >= MAX_INLINE_REVISIONS or first <= self.machine.compact_revision:
+            return
+        floor = NEVER_COMPACTED if self._prev_kv_watchers else NO_PREV_KV
+        query = partial(read_watched_chunk, self._history, self._index.groups_for_key, first, last, floor)
+        try:
+            chunk = self._replica.read_inline(query, is_one_statement=True)
+        except DqliteError:
+            return  # the task repeats the read, and handles its error
+        self._dispatch_chunk(chunk, has_prev_kv=floor != NO_PREV_KV)
+
     async def _dispatch_loop(self) -> None:
         while True:
             while self.delivered_revision < self.machine.revision:
@@ -342,9 +344,8 @@ class WatchHub:
                 if self.delivered_revision < self.machine.revision:
                     await asyncio.sleep(0)
             self._new_revision.clear()
-            self._is_idle = True
+            self._is_idle, self._max_direct_total = True, self.events_total + MAX_DIRECT_EVENTS
             await self._new_revision.wait()
-            self._is_idle = False
 
     def _send_requested_progress(self) -> None:
         # Runs after every chunk, because under constant writes the hub may never become idle.
@@ -358,13 +359,14 @@ class WatchHub:
         if not self._index.watcher_count:
             self.delivered_revision = last
             return
+        has_prev_kv = self._prev_kv_watchers > 0
         try:
-            chunk = await self._read_new_events(first, last)
+            chunk = await self._read_new_events(first, last, NEVER_COMPACTED if has_prev_kv else NO_PREV_KV)
         except TRANSIENT_READ_ERRORS:
             chunk = None
         if chunk is not None:
             # The chunk was read completely, so it is valid even if it has been compacted since.
-            self._dispatch_chunk(chunk)
+            self._dispatch_chunk(chunk, has_prev_kv=has_prev_kv)
             if chunk.is_next_large:
                 await self._dispatch_large_revision(chunk.next_revision)
         elif first < self.machine.compact_revision:
@@ -372,7 +374,7 @@ class WatchHub:
         else:
             await asyncio.sleep(READ_RETRY_DELAY_S)
 
-    async def _read_new_events(self, first: int, last: int) -> EventChunk:
+    async def _read_new_events(self, first: int, last: int, prev_kv_floor: int) -> EventChunk:
         """Read the next chunk of the revisions ``first`` to ``last`` for the synced watchers.
 
         The events have previous values as long as those rows exist, because etcd delivers events
@@ -382,28 +384,39 @@ class WatchHub:
         thread cannot, because watchers may be added before it returns.
         """
         history = self._history
-        all_keys = _ALL_KEYS_WITH_PREV_KV if self._prev_kv_watchers else _ALL_KEYS
-        is_inline = last - first < MAX_INLINE_BACKLOG
-        span = (first, min(last, first + MAX_INLINE_REVISIONS - 1) if is_inline else last)
-        is_watched = self._index.groups_for_key if is_inline else None
+        if last - first >= MAX_INLINE_BACKLOG:
+            return await self._replica.read(
+                lambda session: read_event_chunk(session, history, _ALL_KEYS, (first, last), CHUNK_BYTES, prev_kv_floor)
+            )
+        last = min(last, first + MAX_INLINE_REVISIONS - 1)
 
         def query(session: SqlConnection) -> EventChunk:
-            return read_event_chunk(
-                session, history, all_keys, span, CHUNK_BYTES, NEVER_COMPACTED, is_watched=is_watched
-            )
+            floor = max(prev_kv_floor, history.oldest_complete_revision(session, first))
+            return read_watched_chunk(history, self._index.groups_for_key, first, last, floor, session)
 
-        return self._replica.read_inline(query) if is_inline else await self._replica.read(query)
+        return self._replica.read_inline(query)
 
-    def _dispatch_chunk(self, chunk: EventChunk) -> None:
-        changes = chunk.events
-        start = 0
-        while start < len(changes):
-            revision = changes[start].revision
-            end = start + 1
-            while end < len(changes) and changes[end].revision == revision:
-                end += 1
-            self._dispatch_revision(revision, changes[start:end])
-            start = end
+    def _dispatch_chunk(self, chunk: EventChunk, *, has_prev_kv: bool) -> None:
+        """Queue one response for each revision of ``chunk`` and each watcher that it concerns."""
+        hits: dict[tuple[int, WatcherGroup[Watcher]], list[EncodedEvent]] = {}  # in the order of revisions
+        for event in chunk.events:
+            for group in self._index.groups_for_key(event[1]):
+                hits.setdefault((event[0] >> MAIN_REVISION_SHIFT, group), []).append(event)
+        for (revision, group), events in hits.items():
+            header = self.encoded_header(revision)
+            shared: dict[tuple[object, ...], list[bytes] | None] = {}
+            for watcher in list(group.watchers):
+                if watcher.next_revision > revision:
+                    continue
+                shape = watcher.response_cache_key
+                if shape not in shared:
+                    shared[shape] = watcher.build_responses(header, events, has_prev_kv=has_prev_kv)
+                responses = shared[shape]
+                if responses is None or (responses and not watcher.stream.outbox.try_put(responses)):
+                    self._mark_unsynced(watcher, revision)
+                elif responses:
+                    watcher.is_idle = False
+                    self.events_total += len(events)
         self.delivered_revision = chunk.next_revision - 1
 
     async def _dispatch_large_revision(self, revision: int) -> None:
@@ -422,39 +435,6 @@ class WatchHub:
                 self._mark_unsynced(watcher, revision)
         self.delivered_revision = revision
 
-    def _dispatch_revision(self, revision: int, changes: list[EncodedEvent]) -> None:
-        hits: dict[WatcherGroup[Watcher], list[EncodedEvent]] = {}
-        for change in changes:
-            for span in self._index.groups_for_key(change.key):
-                hits.setdefault(span, []).append(change)
-        header = self.encoded_header(revision) if hits else b""
-        for span, hit in hits.items():
-            shared: dict[tuple[object, ...], list[bytes] | None] = {}
-            for watcher in list(span.watchers):
-                if watcher.next_revision <= revision:
-                    self._dispatch_to_watcher(watcher, revision, header, hit, shared)
-
-    def _dispatch_to_watcher(
-        self,
-        watcher: Watcher,
-        revision: int,
-        header: bytes,
-        changes: list[EncodedEvent],
-        shared: dict[tuple[object, ...], list[bytes] | None],
-    ) -> None:
-        shape = watcher.response_cache_key
-        if shape not in shared:
-            events = watcher.select_events(changes)
-            built = watcher.build_responses(header, events) if events else []
-            shared[shape] = None if events is None else built
-        responses = shared[shape]
-        if responses is None or (responses and not watcher.stream.outbox.try_put(responses)):
-            self._mark_unsynced(watcher, revision)
-            return
-        if responses:
-            watcher.is_idle = False
-            self.events_total += len(changes)
-
     def _mark_unsynced(self, watcher: Watcher, revision: int) -> None:
         watcher.next_revision = max(watcher.next_revision, revision)
         self.unsynced_total += 1
@@ -468,6 +448,7 @@ class WatchHub:
                 self._mark_unsynced(watcher, first)
         self.delivered_revision = last
 
+    # --- other tasks ------------------------------------------------------------------------------
     async def _catch_up_loop(self) -> None:
         # Schedule these long reads as a separate client, to protect short reads.
         CURRENT_CLIENT.set(self)

@@ -11,14 +11,14 @@ from typing import Any, Protocol
 
 from dqlite_py.etcd.kv.machine import EtcdStateMachine
 from dqlite_py.etcd.kv.revision_scan import READ_RETRY_DELAY_S
-from dqlite_py.etcd.kv.store import OPEN_RANGE_END
+from dqlite_py.etcd.kv.store import OPEN_RANGE_END, TOMBSTONE_BIT
 from dqlite_py.etcd.watch.history import (
     CHUNK_BYTES,
     TRANSIENT_READ_ERRORS,
-    BulkEventChunk,
     EncodedEvent,
     EventChunk,
     WatchFilter,
+    remove_prev_kv,
 )
 from dqlite_py.etcd.watch.large_revision import FRAGMENT_FIELD, LargeRevision
 from dqlite_py.lib.http.grpc.messages import LazilyEncodedMessage
@@ -93,11 +93,19 @@ class WatchOutbox:
         """Queue all of ``responses`` and return True, or queue none if they do not fit."""
         size = len(responses[0]) if len(responses) == 1 else sum(map(len, responses))
         if self._full or (self._queue and self.queued_bytes + size > self._limit.limit_bytes):
-            self._largest_rejected_bytes = max(self._largest_rejected_bytes, size)
-            self._mark_full()
+            self._reject(size)
             return False
         self.put(responses, size)
         return True
+
+    def require_room(self, size: int) -> None:
+        """Count as full if ``size`` more bytes would not fit now, so that they are not read in vain."""
+        if self._queue and self.queued_bytes + size > self._limit.limit_bytes:
+            self._reject(size)
+
+    def _reject(self, size: int) -> None:
+        self._largest_rejected_bytes = max(self._largest_rejected_bytes, size)
+        self._mark_full()
 
     def put(self, responses: Sequence[bytes | LargeRevision], size: int) -> None:
         """Queue responses that total ``size`` bytes, even if that exceeds the limit."""
@@ -260,33 +268,27 @@ class Watcher:
         key, end = self.key, self.range_end
         return key <= highest and (key >= lowest or end == OPEN_RANGE_END or end > lowest)
 
-    def select_events(self, changes: Sequence[EncodedEvent]) -> list[bytes] | None:
-        """Return the serialized events from ``changes`` that pass this watcher's filter.
+    def build_responses(
+        self, header: bytes, events: Sequence[EncodedEvent], *, has_prev_kv: bool
+    ) -> list[bytes] | None:
+        """Build the serialized WatchResponses that deliver ``events`` to this watcher, after its filter.
 
-        Returns None if the watcher requested ``prev_kv`` but the events were read without previous
-        values.
+        ``header`` is already serialized. The result is normally one response, and none if the filter
+        excludes all events. If the client enabled fragmentation, a large response is split into
+        several. ``has_prev_kv`` says whether the events were read with previous values. The result is
+        None if they were not, but the watcher needs them.
         """
-        _, _, excluded_types, previous = self.watch_filter
-        events = []
-        for change in changes:
-            if change.type in excluded_types:
-                continue
-            event = change.with_prev_kv if previous else change.without_prev_kv
-            if event is None:
+        _, _, excluded_types, with_prev_kv = self.watch_filter
+        fields = [field for row_id, _, field in events if row_id & TOMBSTONE_BIT not in excluded_types]
+        if not fields:
+            return []
+        if with_prev_kv != has_prev_kv:
+            if with_prev_kv:
                 return None
-            events.append(event)
-        return events
-
-    def build_responses(self, header: bytes, events: Sequence[bytes]) -> list[bytes]:
-        """Build the serialized WatchResponses that deliver ``events`` to this watcher.
-
-        ``header`` and ``events`` are already serialized. The result is normally one response. If
-        the client enabled fragmentation, a large response is split into several.
-        """
-        prefix = header + self.encoded_id
-        if self.fragment_bytes is None or len(events) < 2:
-            return [prefix + b"".join(events)]
-        return fragment_response(prefix, events, self.fragment_bytes)
+            fields = list(map(remove_prev_kv, fields))
+        if self.fragment_bytes is None:
+            return [b"".join((header, self.encoded_id, *fields))]
+        return fragment_response(header + self.encoded_id, fields, self.fragment_bytes)
 
 
 def filter_from_request(request: rpc.WatchCreateRequest) -> WatchFilter:
@@ -349,11 +351,6 @@ class WatchHubInterface(Protocol):
 
     async def read_events(self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int) -> EventChunk:
         """Read one chunk of the events from revision ``first`` to ``last``."""
-
-    async def read_bulk_events(
-        self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int
-    ) -> BulkEventChunk:
-        """Read one chunk of watch events, serialized as one byte string of WatchResponse fields."""
 
     def queue_large_revision(self, watcher: Watcher, revision: int, *, is_catching_up: bool) -> bool:
         """Queue a placeholder for a watcher's events of a large revision; return whether it fits."""
@@ -521,8 +518,7 @@ class WatchStream:
             if not watcher.progress_notify or not watcher.is_synced:
                 continue
             if watcher.is_idle and watcher.start_revision <= delivered and self.outbox.has_capacity:
-                for response in watcher.build_responses(self._hub.encoded_header(delivered), []):
-                    self._put(response)
+                self._put(self._hub.encoded_header(delivered) + watcher.encoded_id)
             watcher.is_idle = True
 
     async def catch_up(self) -> None:
@@ -556,42 +552,29 @@ class WatchStream:
         # Read no more than the outbox can hold.
         max_bytes = min(CHUNK_BYTES, hub.outbox_limit.limit_bytes)
         try:
-            events, number, next_revision, is_next_large = await self._next_events(watcher, max_bytes)
+            events, next_revision, is_next_large = await hub.read_events(
+                watcher.watch_filter, first, hub.delivered_revision, max_bytes
+            )
         except TRANSIENT_READ_ERRORS:
             if first >= hub.machine.compact_revision:
                 await asyncio.sleep(READ_RETRY_DELAY_S)
             return
         if watcher not in self._unsynced:
             return  # the watcher was cancelled during the read
-        if number:
-            if not self.outbox.try_put(watcher.build_responses(hub.encoded_header(hub.machine.revision), events)):
+        header = hub.encoded_header(hub.machine.revision)
+        if responses := watcher.build_responses(header, events, has_prev_kv=watcher.watch_filter.with_prev_kv):
+            if not self.outbox.try_put(responses):
                 return
             watcher.is_idle = False
-            hub.events_total += number
+            hub.events_total += len(events)
+            if (size_bytes := sum(map(len, responses))) >= max_bytes and not is_next_large:
+                self.outbox.require_room(size_bytes)  # the next chunk is probably as large
         if is_next_large and hub.queue_large_revision(watcher, next_revision, is_catching_up=True):
             next_revision += 1
         watcher.next_revision = next_revision
         # Move the watcher to the end, so that unsynced watchers are served round-robin.
         del self._unsynced[watcher]
         self._unsynced[watcher] = None
-
-    async def _next_events(self, watcher: Watcher, max_bytes: int) -> tuple[Sequence[bytes], int, int, bool]:
-        """Read the next chunk of past events for a lagging watcher.
-
-        Returns the serialized events, their number, the revision at which the next read starts, and
-        whether that revision is too large to be read at once.
-
-        The events are normally serialized together, as one byte string. They are serialized
-        separately if the watcher is on a single key, or uses filters, previous values or fragments.
-        """
-        hub, watch_filter, first = self._hub, watcher.watch_filter, watcher.next_revision
-        is_special = watch_filter.excluded_types or watch_filter.with_prev_kv or watcher.fragment_bytes is not None
-        if watch_filter.range_end and not is_special:
-            bulk = await hub.read_bulk_events(watch_filter, first, hub.delivered_revision, max_bytes)
-            return [bulk.data], bulk.event_count, bulk.next_revision, bulk.is_next_large
-        chunk = await hub.read_events(watch_filter, first, hub.delivered_revision, max_bytes)
-        events = [change.with_prev_kv or change.without_prev_kv for change in chunk.events]
-        return events, len(events), chunk.next_revision, chunk.is_next_large
 
     def _cancel_compacted(self, watcher: Watcher) -> None:
         self._remove_watcher(watcher)

@@ -88,7 +88,7 @@ class WatcherIndex(Generic[W]):
         nearest = bisect_right(self._start_keys, key) - 1
         if nearest > len(self._max_ends) or (nearest > 0 and key < self._max_ends[nearest - 1]):
             self._search(0, len(groups), key, matches)
-        elif nearest >= 0 and groups[nearest].ends_after(key):
+        elif nearest >= 0 and (key < (end := groups[nearest].range_end) or end == OPEN_RANGE_END):
             matches.append(groups[nearest])
         return matches
 

@@ -181,7 +181,7 @@ def test_an_observer_continues_after_compaction_without_duplicates() -> None:
             await held.wait()
             return await read(query)
 
-        def never(query: Any) -> Any:
+        def never(query: Any, **_options: bool) -> Any:
             raise errors.ReadInterrupted
 
         site.replica.read_inline, now = never, site.replica.read_inline  # type: ignore[method-assign]

@@ -9,28 +9,11 @@ from typing import Any
 import pytest
 
 from dqlite_py.etcd.kv import bulk_encoding, store
-from dqlite_py.etcd.kv.range_encoding import EncodedRangeResponse, encode_key_value
+from dqlite_py.etcd.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.etcd.kv.store import KeyRow
 from dqlite_py.lib.http.grpc.messages import ChunkedMessage
-from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.fakes.single_etcd import SingleEtcd
-
-NUMBERS = [1, 127, 128, 16_383, 16_384, (1 << 21) - 1, 1 << 21, 1 << 41]
-SIZES = [127, 128, 4_095, 4_096, 16_384]
-
-
-# Keys imported from k3s can have version 0.
-@pytest.mark.parametrize("version", [0, 1, 127, 128, 4_095, 4_096])
-@pytest.mark.parametrize("lease", [0, 1, -1])
-def test_a_hand_encoded_key_value_matches_protobuf(version: int, lease: int) -> None:
-    for created, changed, key_size, value_size in product(NUMBERS, NUMBERS, SIZES, [0, 1, *SIZES]):
-        key, value = b"k" * key_size, b"v" * value_size
-        message = kv_pb2.KeyValue(
-            key=key, create_revision=created, mod_revision=changed, version=version, lease=lease, value=value
-        )
-        encoded = encode_key_value(key, created, changed, version, lease, value)
-        assert encoded == message.SerializeToString()
 
 
 def test_sqlite_encodes_as_protobuf_does() -> None:

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.etcd.kv import commands
+from dqlite_py.etcd.kv import commands, store
 from dqlite_py.etcd.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.etcd.kv.machine import EtcdStateMachine
+from dqlite_py.etcd.kv.revision_scan import RowSpan
 from dqlite_py.etcd.watch.history import HistoryReader
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -241,21 +242,26 @@ def test_a_corrupt_cluster_refuses_every_write(etcd: SingleEtcd) -> None:
 
 
 # --- history -----------------------------------------------------------------------------------
+def read_events(etcd: SingleEtcd, key: bytes, end: bytes, first: int, last: int) -> list[kv_pb2.Event]:
+    span = RowSpan(store.row_id(first, 0, 0), store.first_row_id_after_revision(last))
+    events = HistoryReader().read_events(etcd.replica.session, key, end, span, 0)
+    return list(rpc.WatchResponse.FromString(b"".join(field for _, _, field in events)).events)
+
+
 def test_history_has_changes_in_order_with_their_previous_values(etcd: SingleEtcd) -> None:
     etcd.put(b"b", b"1")
     etcd.txn(success=[op_put(b"a", b"2"), op_put(b"c")])
     etcd.delete(b"a", b"c")
-    history, session = HistoryReader(), etcd.replica.session
-    events = list(history.read_events(session, b"\0", b"\0", 3, 5))
-    assert [(one.revision, one.key, one.type) for one in events] == [
+    events = read_events(etcd, b"\0", b"\0", 3, 5)
+    assert [(one.kv.mod_revision, one.kv.key, one.type) for one in events] == [
         (3, b"b", 0),
         (4, b"a", 0),
         (4, b"c", 0),
         (5, b"a", 1),
         (5, b"b", 1),
     ]
-    before = [history.previous_key_value(session, one.key, one.revision) for one in events]
-    assert [one and kv_pb2.KeyValue.FromString(one).value for one in before] == [None, b"", None, b"2", b"1"]
+    before = [one.prev_kv.value if one.HasField("prev_kv") else None for one in events]
+    assert before == [None, b"", None, b"2", b"1"]
 
 
 @pytest.mark.parametrize(
@@ -264,8 +270,7 @@ def test_history_has_changes_in_order_with_their_previous_values(etcd: SingleEtc
 def test_history_of_a_key_range(etcd: SingleEtcd, key: bytes, end: bytes, found: list[int]) -> None:
     etcd.put(b"b")
     etcd.put(b"c")
-    events = HistoryReader().read_events(etcd.replica.session, key, end, 1, 4)
-    assert [one.revision for one in events] == found
+    assert [one.kv.mod_revision for one in read_events(etcd, key, end, 1, 4)] == found
 
 
 def test_history_starts_at_the_compact_revision_at_the_earliest(etcd: SingleEtcd) -> None:
@@ -276,6 +281,6 @@ def test_history_starts_at_the_compact_revision_at_the_earliest(etcd: SingleEtcd
     with pytest.raises(errors.Compacted):
         history.oldest_complete_revision(session, 2)
     assert history.oldest_complete_revision(session, 3) == 3
-    events = list(history.read_events(session, b"\0", b"\0", 3, 4))
-    assert [(one.revision, one.type) for one in events] == [(3, 1), (4, 0)]
-    assert history.previous_key_value(session, b"a", 3) is None
+    events = read_events(etcd, b"\0", b"\0", 3, 4)
+    assert [(one.kv.mod_revision, one.type) for one in events] == [(3, 1), (4, 0)]
+    assert not events[0].HasField("prev_kv")

@@ -43,6 +43,20 @@ def test_a_client_that_does_not_read_blocks_no_others_and_uses_little_memory() -
     watching(scenario, WatchLimits(stream_max_bytes=64 * 1024))
 
 
+def test_a_slow_client_that_catches_up_causes_one_read_for_each_response() -> None:
+    async def scenario(world: WatchHarness) -> None:
+        for _ in range(70):
+            world.store.commit((b"k", bytes(10_000)))
+        await world.quiet()
+        client = world.client(delay_s=lambda: 0.1)
+        client.create(b"k", start_revision=2)
+        await world.quiet()
+        assert len(client.events()) == 70
+        assert world.store.reads <= len(client.responses)
+
+    watching(scenario, WatchLimits(stream_max_bytes=64 * 1024))
+
+
 def test_falling_behind_a_compaction_cancels() -> None:
     async def scenario(world: WatchHarness) -> None:
         client = world.client()

@@ -45,7 +45,6 @@ def lower_limits(monkeypatch: pytest.MonkeyPatch, events: int = 8, size_bytes: i
     monkeypatch.setattr(history, "MAX_REVISION_EVENTS", events)
     monkeypatch.setattr(history, "MAX_REVISION_BYTES", size_bytes)
     monkeypatch.setattr(history, "MAX_INLINE_ROWS", 20)
-    monkeypatch.setattr(history, "MAX_BULK_EVENTS", 5)
     monkeypatch.setattr(hub, "CHUNK_BYTES", 400)
     monkeypatch.setattr(hub, "MIN_LARGE_CHUNK_BYTES", 200)
 

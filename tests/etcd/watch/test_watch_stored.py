@@ -9,17 +9,12 @@ import pytest
 
 from dqlite_py.etcd.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.etcd.kv.machine import EtcdStateMachine
-from dqlite_py.etcd.watch.history import (
-    LARGE_VALUE_BYTES,
-    HistoryReader,
-    WatchFilter,
-    read_bulk_event_chunk,
-    read_event_chunk,
-)
+from dqlite_py.etcd.watch import history
+from dqlite_py.etcd.watch.history import HistoryReader, WatchFilter, read_event_chunk, read_watched_chunk
 from dqlite_py.etcd.watch.hub import WatchHub, WatchLimits
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.fakes.single_etcd import SingleEtcd, op_delete, op_put
+from tests.kit.fakes.single_etcd import SingleEtcd, op_put
 from tests.kit.fakes.single_replica import SingleReplica
 from tests.kit.fakes.watching import WatchClient
 from tests.kit.simulation.loop import run_virtual
@@ -64,51 +59,80 @@ def test_past_and_live_events_come_from_the_tables_with_prev_kv() -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_bulk_encoded_events_equal_individually_encoded_ones(seed: int) -> None:
-    """Both encodings give complete revisions in order."""
-    rng, etcd, history = random.Random(seed), SingleEtcd(), HistoryReader()
-    etcd.grant(7)
-    sizes = [0, 1, 100, 127, 300, 5_000, *([17_000] if seed % 2 else [])]
-    for _ in range(50):
-        keys = rng.sample([b"a", b"b", b"c" * 130, b"d", b"\xff"], rng.randint(1, 4))
-        ops = [
-            op_delete(key)
-            if rng.random() < 0.3
-            else op_put(key, rng.randbytes(rng.choice(sizes)), lease=rng.choice([0, 7]))
-            for key in keys
-        ]
-        etcd.txn(success=ops)
-    last, session = etcd.machine.revision, etcd.replica.session
-    for interest in (WatchFilter(b"a", b"d"), WatchFilter(b"\0", b"\0"), WatchFilter(b"b", b"\0")):
-        whole = read_event_chunk(session, history, interest, (2, last), 1 << 30, 2).events
-        for most_bytes in (1, 2_000, 1 << 20):
-            first, events, found = 2, 0, []
-            while first <= last:
-                chunk = read_bulk_event_chunk(session, history, interest, (first, last), most_bytes)
-                assert first < chunk.next_revision <= last + 1
-                message = rpc.WatchResponse.FromString(chunk.data)
-                assert len(message.events) == chunk.event_count
-                revisions = {event.kv.mod_revision for event in message.events}
-                assert all(first <= one < chunk.next_revision for one in revisions)
-                first, events = chunk.next_revision, events + chunk.event_count
-                found.append(chunk.data)
-            assert (events, b"".join(found)) == (len(whole), b"".join(one.without_prev_kv for one in whole))
-            assert len(found) == 1 or most_bytes < 1 << 20
+def test_no_field_of_an_event_leaks_into_the_next(seed: int) -> None:
+    """All events of a read pass through one message. Each must equal the responses to reads of its key."""
+    rng, etcd = random.Random(seed), SingleEtcd()
+    etcd.grant(-7)
+    expected = []
+    for _ in range(200):
+        key = rng.choice([b"a", b"b" * 130, b"\xff"])
+        before = etcd.range(key).kvs
+        if before and rng.random() < 0.3:
+            revision = etcd.delete(key).header.revision
+            event = kv_pb2.Event(type="DELETE", kv=kv_pb2.KeyValue(key=key, mod_revision=revision))
+        else:
+            etcd.put(key, rng.randbytes(rng.choice([0, 1, 127, 17_000])), lease=rng.choice([0, -7]))
+            event = kv_pb2.Event(kv=etcd.range(key).kvs[0])
+        if before:
+            event.prev_kv.CopyFrom(before[0])
+        expected.append(rpc.WatchResponse(events=[event]).SerializeToString())
+    all_keys, span = WatchFilter(b"\0", b"\0", with_prev_kv=True), (2, etcd.machine.revision)
+    chunk = read_event_chunk(etcd.replica.session, HistoryReader(), all_keys, span, 1 << 30, 0)
+    assert [field for _, _, field in chunk.events] == expected
 
 
-def test_skipping_unwatched_keys_leaves_the_other_events_unchanged() -> None:
-    etcd, history = SingleEtcd(), HistoryReader()
+def test_skipping_unwatched_keys_leaves_the_other_events_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
+    etcd, reader = SingleEtcd(), HistoryReader()
     etcd.grant(7)
-    for size in (0, 1, LARGE_VALUE_BYTES - 1, LARGE_VALUE_BYTES, 30_000):
+    for size in (0, 1, 4000, 30_000):
         etcd.txn(success=[op_put(key, key * size, lease=7 * (size % 2)) for key in (b"a", b"b", b"c")])
     etcd.delete(b"a", b"d")
     session, span = etcd.replica.session, (2, etcd.machine.revision)
     all_keys = WatchFilter(b"\0", b"\0", with_prev_kv=True)
-    events, next_revision, _ = read_event_chunk(session, history, all_keys, span, 1 << 30, 0)
-    assert len(events) == 18
+    events, next_revision, _ = read_event_chunk(session, reader, all_keys, span, 1 << 30, 0)
+    assert len(events) == 15
     for watched in (set(), {b"b"}, {b"a", b"c"}):
-        chunk = read_event_chunk(session, history, all_keys, span, 1 << 30, 0, is_watched=watched.__contains__)
-        assert chunk == ([event for event in events if event.key in watched], next_revision, False)
-    first = read_event_chunk(session, history, all_keys, span, 1, 0, is_watched=bool)
-    assert first == (events[:3], 3, False)
+        chunk = read_watched_chunk(reader, watched.__contains__, *span, 0, session)
+        assert chunk == ([event for event in events if event[1] in watched], next_revision, False)
+    for limit, value in (("CHUNK_BYTES", 1), ("CHUNK_BYTES", 250), ("MAX_REVISION_EVENTS", 4)):
+        with monkeypatch.context() as patches:
+            patches.setattr(history, limit, value)
+            assert read_watched_chunk(reader, bool, *span, 0, session) == (events[:3], 3, False)
+    assert read_event_chunk(session, reader, all_keys, span, 1, 0) == (events[:3], 3, False)
     assert not session.txn_state(), "a read that ends early must close its cursor"
+
+
+def test_the_limit_for_a_read_on_the_event_loop_counts_the_rows_of_all_revisions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    etcd = SingleEtcd()
+    for keys in (3, 1, 5):
+        etcd.txn(success=[op_put(b"%d" % number) for number in range(keys)])
+    etcd.delete(b"0", b"4")
+    for first, last, rows in ((2, 2, 3), (2, 5, 13), (3, 4, 6), (5, 5, 4), (1, 3, 4)):
+        for limit in (rows - 1, rows):
+            monkeypatch.setattr(history, "MAX_INLINE_ROWS", limit)
+            assert HistoryReader().has_many_rows(etcd.replica.session, first, last) == (rows > limit)
+
+
+@pytest.mark.parametrize(("key", "statements"), [(b"watched", 2), (b"other", 1)])
+def test_an_entry_is_delivered_in_the_call_that_applies_it(key: bytes, statements: int) -> None:
+    async def main() -> None:
+        etcd = SingleEtcd()
+        hub = WatchHub(etcd.replica, etcd.machine, HistoryReader(), WatchLimits(), random.Random(1))
+        client = WatchClient(hub)
+        tasks = [asyncio.create_task(hub.run()), asyncio.create_task(client.run())]
+        client.create(b"watched", prev_kv=True)
+        await client.received(1)
+        executed: list[str] = []
+        etcd.replica.session.exec_trace = lambda _cursor, sql, _bindings: not executed.append(sql)
+        etcd.machine.subscribe_revision(lambda _: executed.clear())
+        etcd.machine.subscribe_revision(hub.on_revision)
+        etcd.replica.write_batch([put(key, b"%d" % number) for number in range(10)])
+        assert (hub.delivered_revision, hub.events_total) == (11, 10 * (key == b"watched"))
+        assert sum(sql.startswith("SELECT") for sql in executed) == statements
+        for task in reversed(tasks):
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    run_virtual(main)

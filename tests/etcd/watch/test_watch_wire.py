@@ -6,7 +6,6 @@ import random
 
 import pytest
 
-from dqlite_py.etcd.watch.history import encode_message_field
 from dqlite_py.etcd.watch.stream import fragment_response
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -54,13 +53,3 @@ def test_a_response_of_exactly_the_limit_is_split(spare: int) -> None:
     events = [rpc.WatchResponse(events=[kv_pb2.Event()]).SerializeToString()] * 2
     size = len(prefix) + sum(map(len, events))
     assert len(fragment_response(prefix, events, size + spare)) == 2 - spare
-
-
-@pytest.mark.parametrize("size", [0, 1, 100, 127, 128, 300, 16_383, 16_384, 3_000_000])
-def test_messages_are_nested_as_protobuf_does(size: int) -> None:
-    data = HEADER.SerializeToString()
-    event = kv_pb2.Event(kv=kv_pb2.KeyValue(value=bytes(size)))
-    whole = rpc.WatchResponse(header=HEADER, events=[event])
-    assert encode_message_field(b"\x0a", data) + encode_message_field(b"\x5a", event.SerializeToString()) == (
-        whole.SerializeToString()
-    )

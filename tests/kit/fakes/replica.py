@@ -60,7 +60,7 @@ class FakeReplica:
     async def read(self, query: Callable[[SqlConnection], Any]) -> Any:
         return query(self.session)
 
-    def read_inline(self, query: Callable[[SqlConnection], Any]) -> Any:
+    def read_inline(self, query: Callable[[SqlConnection], Any], *, is_one_statement: bool = False) -> Any:
         return query(self.session)
 
     async def read_committed(self, query: Callable[[SqlConnection], Any]) -> Any:

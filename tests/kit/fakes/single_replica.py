@@ -130,7 +130,7 @@ class SingleReplica:
     async def read(self, query: Callable[[SqlConnection], T]) -> T:
         return self.read_inline(query)
 
-    def read_inline(self, query: Callable[[SqlConnection], T]) -> T:
+    def read_inline(self, query: Callable[[SqlConnection], T], *, is_one_statement: bool = False) -> T:
         with self.session:
             return query(self.session)
 

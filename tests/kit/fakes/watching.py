@@ -8,7 +8,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dqlite_py.errors import Compacted
-from dqlite_py.etcd.watch.history import DELETE_EVENT, PUT_EVENT, StoredEvent
+from dqlite_py.etcd.kv.revision_scan import RowSpan
+from dqlite_py.etcd.kv.store import MAIN_REVISION_SHIFT, row_id
+from dqlite_py.etcd.watch.history import EncodedEvent
 from dqlite_py.etcd.watch.hub import WatchHub
 from dqlite_py.etcd.watch.stream import AuthorizeWatch, allow_all_watches
 from dqlite_py.lib.http.grpc.service import as_message_list
@@ -79,31 +81,32 @@ class FakeStore:
             raise Compacted
         return self.compact_started
 
-    def read_events(self, session: Any, key: bytes, range_end: bytes, first: int, last: int) -> Iterator[StoredEvent]:
+    def read_events(
+        self, session: Any, key: bytes, range_end: bytes, span: RowSpan, prev_kv_floor: int
+    ) -> Iterator[EncodedEvent]:
+        rows = self._rows(span.first_id >> MAIN_REVISION_SHIFT, (span.end_id >> MAIN_REVISION_SHIFT) - 1)
+        return (encoded(number, one, prev_kv_floor) for number, one in rows if inside(one.key, key, range_end))
+
+    def read_changed_keys(self, session: Any, first: int, last: int) -> list[tuple[int, bytes]]:
+        return [(number, change.key) for number, change in self._rows(first, last)]
+
+    def read_events_by_id(self, session: Any, row_ids: list[int], prev_kv_floor: int) -> list[EncodedEvent]:
+        changes = [self.all_changes[(number & (1 << MAIN_REVISION_SHIFT) - 1) >> 1] for number in row_ids]
+        return [encoded(*row, prev_kv_floor) for row in zip(row_ids, changes, strict=True)]
+
+    def _rows(self, first: int, last: int) -> list[tuple[int, FakeChange]]:
+        """Return the changes of some revisions with their row ids, whose sub revision is the position in the list."""
         assert last <= self.revision
         assert first >= self.compact_started
         self.reads += 1
-        return (
-            stored(change)
-            for change in list(self.all_changes)
-            if first <= change.revision <= last and inside(change.key, key, range_end)
-        )
-
-    def read_watched_events(self, session: Any, is_watched: Any, first: int, last: int) -> Iterator[StoredEvent]:
-        for event in self.read_events(session, b"\x00", b"\x00", first, last):
-            yield event if is_watched(event.key) else event._replace(encoded_kv=b"")
+        return [
+            (row_id(change.revision, position, change.is_delete), change)
+            for position, change in enumerate(self.all_changes)
+            if first <= change.revision <= last
+        ]
 
     def has_many_rows(self, session: Any, first: int, last: int) -> bool:
         return False
-
-    def read_encoded_events(self, session: Any, *_: Any) -> None:
-        """Return None, so that the caller uses ``changes``: this store has no SQLite."""
-
-    def previous_key_value(self, session: Any, key: bytes, revision: int) -> bytes | None:
-        for change in reversed(self.all_changes):
-            if change.key == key and change.revision < revision:
-                return None if change.is_delete else key_value(change).SerializeToString()
-        return None
 
 
 def inside(key: bytes, first: bytes, end: bytes) -> bool:
@@ -113,11 +116,11 @@ def inside(key: bytes, first: bytes, end: bytes) -> bool:
     return key >= first and (end == b"\x00" or key < end)
 
 
-def stored(change: FakeChange) -> StoredEvent:
-    pair = key_value(change)
-    kind = DELETE_EVENT if change.is_delete else PUT_EVENT
-    encoded = pair.SerializeToString()
-    return StoredEvent(pair.key, pair.mod_revision, pair.create_revision, kind, encoded)
+def encoded(number: int, change: FakeChange, prev_kv_floor: int) -> EncodedEvent:
+    event = kv_pb2.Event(type="DELETE" if change.is_delete else "PUT", kv=key_value(change))
+    if change.replaced is not None and change.revision > prev_kv_floor:
+        event.prev_kv.CopyFrom(key_value(change.replaced))
+    return number, change.key, rpc.WatchResponse(events=[event]).SerializeToString()
 
 
 def key_value(change: FakeChange) -> kv_pb2.KeyValue:
@@ -138,7 +141,7 @@ class SlowReplica(FakeReplica):
         self.delay_s = delay_s
         self.errors: list[Exception] = []  # raised by the next reads, one each
 
-    def read_inline(self, query: Callable[[Any], Any]) -> Any:
+    def read_inline(self, query: Callable[[Any], Any], *, is_one_statement: bool = False) -> Any:
         if self.errors:
             raise self.errors.pop()
         return query(self.session)
