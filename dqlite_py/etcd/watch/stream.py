@@ -22,6 +22,7 @@ from dqlite_py.etcd.watch.history import (
 )
 from dqlite_py.etcd.watch.large_revision import FRAGMENT_FIELD, LargeRevision
 from dqlite_py.lib.http.grpc.messages import LazilyEncodedMessage
+from dqlite_py.lib.http.grpc.service import DirectSend
 from dqlite_py.lib.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.pb import rpc_pb2 as rpc
 
@@ -80,6 +81,7 @@ class WatchOutbox:
         self._capacity.set()
         self._failure: Exception | None = None
         self._sending: asyncio.Task[None] | None = None
+        self._direct: DirectSend | None = None  # while the send loop runs on such a transport
 
     @property
     def has_capacity(self) -> bool:
@@ -109,14 +111,14 @@ class WatchOutbox:
 
     def put(self, responses: Sequence[bytes | LargeRevision], size: int) -> None:
         """Queue responses that total ``size`` bytes, even if that exceeds the limit."""
-        queue = self._queue
+        queue, wake = self._queue, self._wake
+        if wake is not None and not queue:  # otherwise the queue is being sent, or will be
+            if self._direct is not None:
+                self._direct.call_before_write(self._send_directly)
+            elif not wake.done():
+                wake.set_result(None)
         queue += responses
         self.queued_bytes += size
-        wake = self._wake
-        if wake is not None:
-            self._wake = None
-            if not wake.done():
-                wake.set_result(None)
         if self.queued_bytes >= self._limit.limit_bytes or len(queue) >= MAX_QUEUED_RESPONSES:
             self._mark_full()
 
@@ -144,7 +146,7 @@ class WatchOutbox:
         was full and has capacity again. If ``fail`` is called with an error, this method raises
         that error. ``allow_lazy`` says whether ``send`` accepts a LazilyEncodedMessage.
         """
-        self._sending = asyncio.current_task()
+        self._sending, self._direct = asyncio.current_task(), send if isinstance(send, DirectSend) else None
         loop = asyncio.get_running_loop()
         queue = self._queue
         try:
@@ -163,12 +165,29 @@ class WatchOutbox:
                         drained()
                 self._wake = loop.create_future()
                 await self._wake
+                self._wake = None
         except asyncio.CancelledError:
             if self._failure is None:
                 raise
         finally:
-            self._sending = None
+            self._sending = self._direct = None
         raise self._failure
+
+    def _send_directly(self) -> None:
+        """Add small queued responses to the connection's next write, and wake the send loop for the rest."""
+        queue, direct, wake = self._queue, self._direct, self._wake
+        if direct is None or wake is None or wake.done():
+            return
+        while queue and not self._full:
+            count, size = (1, len(queue[0])) if len(queue) == 1 else self._batch()
+            is_small = size <= SEND_BATCH_BYTES and type(queue[0]) is not LargeRevision
+            if not (is_small and direct.try_now(queue[0] if count == 1 else list(islice(queue, count)))):
+                break
+            for _ in range(count):
+                queue.popleft()
+            self.queued_bytes -= size
+        if queue:
+            wake.set_result(None)
 
     def _batch(self) -> tuple[int, int]:
         """Choose how many queued responses to send in the next write to the client.

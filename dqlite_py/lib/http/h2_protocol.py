@@ -109,12 +109,13 @@ class H2Protocol(asyncio.Protocol):
         self._is_flush_scheduled = self._is_closing = False
         # Output of a time slice is flushed at its end.
         self._is_processing = self._needs_flush = False
+        self._before_write: list[Callable[[], None]] = []
         self._lingering: LingeringClose | None = None  # set once all output is written
         self._is_close_counted = False
         self._skips_linger = False  # the peer has closed, or its slot is needed now
         self._reading = True
         self._windows = CallWindows(config.grpc.backlog)
-        self._has_fast_path_calls = False  # the client has called a method with a fast path
+        self._has_fast_path_calls = False  # the client has made a call that the fast path may serve
         self._unread, self._unread_at = b"", 0  # unprocessed input, and the offset in it
         self._stalled_since_s: float | None = None
         self._stalled_bytes = 0  # the size of the output buffer at that time
@@ -411,12 +412,15 @@ class H2Protocol(asyncio.Protocol):
                 head, config.grpc.methods, self.certificate_name, self.address, self._windows
             )
             head.cached_parse = call_head
+            # etcd's Go client always sends metadata, so it would try the fast path in vain with every read.
+            self._has_fast_path_calls |= bool(
+                call_head.method and call_head.method.fast_path and not call_head.context.metadata
+            )
         method, window = call_head.method, call_head.window
         is_limited = window is not None and window.limit < math.inf
         if is_limited and try_to_shed(self.connection, config.grpc, stream, call_head):
             return
         kind = RejectedCall if method is None else CALL_CLASS_BY_KIND[method.kind]
-        self._has_fast_path_calls |= method is not None and method.fast_path is not None
         call = kind(self, config.grpc, stream, call_head)
         if stream.remote_ended:
             call.on_body(b"", ended=True)
@@ -489,8 +493,17 @@ class H2Protocol(asyncio.Protocol):
             self._is_flush_scheduled = True
             self.owner.call_after_delivery(self._flush)
 
+    def call_before_write(self, callback: Callable[[], None]) -> None:
+        """Schedule a write, and call ``callback`` just before it, so that it can add output."""
+        self._before_write.append(callback)
+        self.schedule_flush()
+
     def _flush(self) -> None:
         self._is_flush_scheduled = False
+        if self._before_write:
+            callbacks, self._before_write = self._before_write, []
+            for callback in callbacks:
+                callback()
         transport, connection, sender = self._transport, self.connection, self._sender
         out = sender.data_to_send()
         if transport is None or transport.is_closing() or self._lingering is not None:

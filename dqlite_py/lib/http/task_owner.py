@@ -104,12 +104,14 @@ class TaskOwner:
         if self._is_delivering or not (self._resolved or self._after_delivery):
             return
         resolved, self._resolved, self._is_delivering = self._resolved, [], True
+        earlier, self._after_delivery = self._after_delivery, []
         for promise in resolved:
             try:
                 self._promises.pop(promise)(promise)
             except Exception as error:  # the remaining promises must still be delivered
                 self._on_error(error)
-        callbacks, self._after_delivery, self._is_delivering = self._after_delivery, [], False
+        # Clients wait for their responses, so these go before the output of other connections.
+        callbacks, self._after_delivery, self._is_delivering = self._after_delivery + earlier, [], False
         for callback in callbacks:
             try:
                 callback()

@@ -98,17 +98,18 @@ def install(recorder: Recorder) -> None:
 def _listen_to_grpc(recorder: Recorder) -> None:
     serving: Any = ClientPortServer
     call: Any = GrpcCall
-    begin, send = serving.__init__, call._send
+    begin, send = serving.__init__, call._try_send
     respond, end = call._send_response, call._send_status
 
     def beginning(self: Any, routes: Mapping[str, Route], *more: Any, **settings: Any) -> None:
         noted = {path: _recording_route(recorder, route) for path, route in routes.items()}
         begin(self, noted, *more, **settings)
 
-    async def sending(self: Any, message: Any) -> None:
-        for one in as_message_list(message):
+    def sending(self: Any, message: Any, **options: bool) -> bool:
+        is_sent: bool = send(self, message, **options)
+        for one in as_message_list(message) if is_sent else ():
             recorder.record_message(self.path, RESPONSE, one)
-        await send(self, message)
+        return is_sent
 
     def responding(self: Any, response: Any) -> None:
         if not self.ended:
@@ -122,7 +123,7 @@ def _listen_to_grpc(recorder: Recorder) -> None:
         end(self, code, text, reason)
 
     serving.__init__ = beginning
-    call._send = sending
+    call._try_send = sending
     call._send_response, call._send_status = responding, ending
 
 

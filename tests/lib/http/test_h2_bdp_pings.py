@@ -52,12 +52,12 @@ def test_a_keepalive_ping_is_acknowledged_at_once_and_in_order() -> None:
     serving(scene, *Echo().methods)
 
 
-def test_a_full_sample_ends_the_delay() -> None:
+def test_a_full_sample_ends_the_delay_and_doubles_the_next_one() -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
-        for count in range(2):
+        for count, factor in enumerate((1, 2, 4, 8, 8)):
             await call_and_ping(peer)
-            await peer.send(h2.window_update(0, BDP_SAMPLE_BYTES - 1))
+            await peer.send(h2.window_update(0, factor * BDP_SAMPLE_BYTES - 1))
             assert acknowledged(peer) == [BDP] * count
             await peer.send(h2.window_update(0, 1))
             assert acknowledged(peer) == [BDP] * (count + 1)

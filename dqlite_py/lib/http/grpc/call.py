@@ -11,7 +11,7 @@ import base64
 import binascii
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
 from functools import cache, partial
@@ -33,6 +33,7 @@ from dqlite_py.lib.http.grpc.service import (
     Attempt,
     CallContext,
     Code,
+    DirectSend,
     GrpcError,
     GrpcMethod,
     GrpcService,
@@ -186,6 +187,9 @@ class GrpcCallHost(Protocol):
 
     def schedule_flush(self) -> None:
         """Write the connection's pending output to the socket soon."""
+
+    def call_before_write(self, callback: Callable[[], None]) -> None:
+        """Schedule a write, and call ``callback`` just before it."""
 
 
 def _no_handler(*_anything: Any) -> Any:
@@ -407,7 +411,9 @@ class GrpcCall(ABC):
 
     async def _serve(self, request: Any) -> None:
         """Run a streaming handler, then end the call with status OK."""
-        await self._method.handler(request, self._send, self._head.context)
+        send = DirectSend(self._send)
+        send.call_before_write, send.try_now = self._host.call_before_write, self._try_send
+        await self._method.handler(request, send, self._head.context)
         if not self.ended:
             if not self._stream.has_response:
                 self._start_headers()
@@ -447,12 +453,20 @@ class GrpcCall(ABC):
         """Send one response of a stream, or a list of them; wait while the send queue is full."""
         if self.ended:
             raise asyncio.CancelledError
-        service, stream, sender = self._service, self._stream, self._host.connection.sender
         if type(message) is LazilyEncodedMessage:
             await self._send_lazy_message(message)
-            service.observer.messages_sent[self._method.path] += 1
+            self._service.observer.messages_sent[self._method.path] += 1
             return
-        gzip = self._head.gzip
+        self._try_send(message, may_queue=True)
+        self._host.schedule_flush()
+        if self._stream.queued_bytes:
+            await self._wait_until_drained()
+
+    def _try_send(self, message: Any, *, may_queue: bool = False) -> bool:
+        """Pass one response or a list of them to the connection, without a flush; see ``DirectSend``."""
+        stream, sender, gzip = self._stream, self._host.connection.sender, self._head.gzip
+        if not may_queue and (self.ended or stream.queue or self._host.connection.is_closed):
+            return False
         if not stream.has_response:
             self._start_headers()
         count = 1
@@ -468,10 +482,8 @@ class GrpcCall(ABC):
             else:
                 sender.send_data(stream, MESSAGE_PREFIX.pack(0, len(data)), end=False)
         sender.send_data(stream, data, end=False)
-        self._host.schedule_flush()
-        service.observer.messages_sent[self._method.path] += count
-        if stream.queued_bytes:
-            await self._wait_until_drained()
+        self._service.observer.messages_sent[self._method.path] += count
+        return True
 
     async def _send_lazy_message(self, message: LazilyEncodedMessage) -> None:
         """Send a large gRPC response, generating each part only when it is needed.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
+from functools import partial
 from typing import Any, Protocol
 
 from dqlite_py.lib.http.budget import RequestMemoryBudget
@@ -13,6 +14,20 @@ from dqlite_py.lib.http.budget import RequestMemoryBudget
 # encoded messages. It waits while the send queue is full, so a slow client slows only its own
 # handler.
 SendResponse = Callable[[Any], Awaitable[None]]
+
+
+class DirectSend(partial[Awaitable[None]]):
+    """A ``SendResponse`` with which a stream can also send small messages without waking its task.
+
+    ``call_before_write`` takes a callback that must not raise, and calls it once, just before the
+    connection's next write. There, ``try_now`` adds messages to that write. It returns False, and
+    sends nothing, if the call has ended or has queued data.
+    """
+
+    __slots__ = ("call_before_write", "try_now")
+
+    call_before_write: Callable[[Callable[[], None]], None]
+    try_now: Callable[[Any], bool]
 
 
 class Code(IntEnum):
@@ -127,8 +142,8 @@ class GrpcMethod:
     decode: Callable[[bytes], Any]
     handler: Callable[..., Awaitable[Any]]
     waits_for_first_request: bool = False  # the bidi handler is idle until then
-    # Only for unary methods without side effects. It returns the encoded response, an awaitable of
-    # it, or None to fall back to ``handler``.
+    # Only for unary methods without side effects, and clients that send no metadata. It returns the
+    # encoded response, an awaitable of it, or None to fall back to ``handler``.
     fast_path: FastPathHandler | None = None
     # If set, a unary call with a deadline can fail with this status before its handler runs; see ``shedding``.
     overload_error: GrpcError | None = None

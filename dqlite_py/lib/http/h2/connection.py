@@ -33,7 +33,9 @@ MAX_REMEMBERED_RESETS = 10_000  # one leader change can end this many streams at
 MAX_REMEMBERED_ID_GAPS = 100
 # The payload of the PING with which grpc-go estimates the bandwidth-delay product; see ``on_ping``.
 BDP_PING = bytes((2, 4, 16, 16, 9, 14, 7, 7))
-BDP_SAMPLE_BYTES = 128 * 1024  # of response data, after which that PING is acknowledged
+BDP_SAMPLE_BYTES = 128 * 1024  # of response data, after which that PING is acknowledged at first
+# The sample doubles up to this size. The client's windows grow with it, so it sends fewer WINDOW_UPDATE frames.
+MAX_BDP_SAMPLE_BYTES = 1024 * 1024
 _COMPLETE_HEADERS = [frames.HEADERS, frames.END_HEADERS]
 _FINAL_DATA = [frames.DATA, frames.END_STREAM]
 
@@ -95,6 +97,7 @@ class H2Connection:
         self._pings = PingPolicy(limits.min_ping_interval_s, limits.min_idle_ping_interval_s, limits.max_ping_strikes)
         self.has_deferred_ping = False  # the owner must call ``acknowledge_deferred_ping`` soon
         self._bdp_sample_bytes = 0  # response data that the peer has confirmed since that PING
+        self._full_bdp_sample_bytes = BDP_SAMPLE_BYTES
         self.sender = FrameSender(limits.max_output_bytes, self._empty_frames, self._pings)
         self.data_to_send = self.sender.data_to_send
         self.streams: dict[int, H2Stream] = {}
@@ -481,7 +484,7 @@ class H2Connection:
         grpc-go sends ``BDP_PING`` whenever it receives data and has no such PING outstanding. A
         prompt acknowledgement would therefore add a round trip to every response and watch event.
         The client uses the PING only to size its receive window, so the acknowledgement is deferred
-        until response data is queued, ``BDP_SAMPLE_BYTES`` have been delivered, another PING
+        until response data is queued, a full sample has been delivered, another PING
         arrives, or the owner calls ``acknowledge_deferred_ping``.
         """
         self._empty_frames.charge(self.last_received_s)
@@ -517,7 +520,10 @@ class H2Connection:
             if self.sender.connection_window > frames.MAX_WINDOW_BYTES:
                 raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "the window is too large")
             self._bdp_sample_bytes += increment
-            if self._bdp_sample_bytes >= BDP_SAMPLE_BYTES or self.sender.queued_bytes:
+            if self.has_deferred_ping and self._bdp_sample_bytes >= self._full_bdp_sample_bytes:
+                self._full_bdp_sample_bytes = min(2 * self._full_bdp_sample_bytes, MAX_BDP_SAMPLE_BYTES)
+                self.acknowledge_deferred_ping()
+            elif self.sender.queued_bytes:
                 self.acknowledge_deferred_ping()
         elif stream_id > self.last_stream_id or not stream_id & 1:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of an idle stream")

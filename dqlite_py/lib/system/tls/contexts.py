@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 from weakref import WeakKeyDictionary
 
 from dqlite_py.errors import StartRefused
@@ -641,6 +641,13 @@ class _Context(ssl.SSLContext):
     revocations: RevokedSerials | None = None
     anchors: frozenset[TrustAnchor] = frozenset()  # empty unless a CA file verifies the other side
     established: EstablishedConnections
+
+    def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
+        """Return the ``SSLObject`` for a new connection, without its Python wrappers around each read and write."""
+        made: Any = super().wrap_bio(*args, **kwargs)
+        native = made._sslobj  # noqa: SLF001 - the wrappers only pass their arguments on
+        made.read, made.write, made.pending = native.read, native.write, native.pending
+        return cast(ssl.SSLObject, made)
 
 
 class _ClientContext(_Context):
