@@ -106,7 +106,7 @@ class KvService:
     ) -> rpc_pb2.RangeResponse:
         """Authorize and run a point read. It runs on the event loop, so permissions cannot change meanwhile."""
         if (state := self._machine.auth.state).enabled:
-            permissions.authorize_range(state, caller, request)
+            state.require_read(caller, request.key, request.range_end)
         return ranges.execute_range(request, view)
 
     def _on_barrier(
