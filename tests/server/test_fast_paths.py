@@ -163,7 +163,6 @@ PROGRAMS: dict[Program, set[str]] = {
         "grpc",
         "point-reads",
         "compare-and-put",
-        "bulk-range",
         "row-cache",
         "bulk-hash",
         "index-scan",

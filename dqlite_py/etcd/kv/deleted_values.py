@@ -14,9 +14,10 @@ from typing import Any, Final, NamedTuple
 from dqlite_py import errors
 from dqlite_py.etcd.kv import store
 from dqlite_py.etcd.kv.bulk_encoding import EncodedHistoryRows
-from dqlite_py.etcd.kv.range_encoding import encode_key_value, field_header
+from dqlite_py.etcd.kv.range_encoding import field_header
 from dqlite_py.etcd.kv.revision_scan import RevisionScan, RowSpan
 from dqlite_py.lib.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
+from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort, SqlConnection
 
@@ -145,8 +146,11 @@ def _encode_previous_values(tombstones: RowSpan, session: SqlConnection) -> Enco
     """Encode the rows that precede the first ``tombstones`` as ``prev_kvs`` fields, about ``CHUNK_BYTES`` of them."""
     fields: list[bytes] = []
     size_bytes, next_id = 0, tombstones.end_id
-    for tombstone, key, created, row_id, version, lease, value in session.execute(_PREVIOUS_ROWS_SQL, tombstones):
-        encoded = encode_key_value(key, created, row_id >> store.MAIN_REVISION_SHIFT, version, lease, value)
+    pair = kv_pb2.KeyValue()  # reused, because creating a message costs more than filling it
+    for row in session.execute(_PREVIOUS_ROWS_SQL, tombstones):
+        tombstone, pair.key, pair.create_revision, row_id, pair.version, pair.lease, pair.value = row
+        pair.mod_revision = row_id >> store.MAIN_REVISION_SHIFT
+        encoded = pair.SerializeToString()
         fields.append(field_header(_PREV_KVS_TAG, len(encoded)) + encoded)
         size_bytes += len(encoded)
         if size_bytes >= CHUNK_BYTES:

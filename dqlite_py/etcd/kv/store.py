@@ -11,6 +11,7 @@ tombstone``, where main and sub are etcd's main and sub revision. This has three
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 from itertools import count, islice
 from typing import Any, Final, NamedTuple
@@ -75,39 +76,32 @@ LIVE_KEYS_SQL = """(SELECT key, MAX(id) AS id FROM revisions WHERE {interval} AN
     GROUP BY key HAVING MAX(id)&1=0 ORDER BY key LIMIT ?)"""
 _RANGE = """SELECT row.key, row.id, row.create_revision, row.version, row.lease, {value}
     FROM {live} AS live CROSS JOIN revisions AS row ON row.id=live.id"""
+_ROWS_BY_ID = """SELECT row.key, row.id, row.create_revision, row.version, row.lease, row.value
+    FROM json_each(?) AS wanted CROSS JOIN revisions AS row ON row.id=wanted.value"""
 _COUNT = """SELECT COUNT(*) FROM (SELECT MAX(id) AS id FROM revisions
     WHERE {interval} AND id<? GROUP BY key) WHERE id&1=0"""
 
 
 # Computes the size of rows as fields of a RangeResponse. Large values are not read, because SQLite
-# finds their length in the record header. The LIMIT keeps SQLite from flattening the subquery,
+# finds their length in the record header. Each LIMIT keeps SQLite from flattening a subquery,
 # which would evaluate its expressions many times. IN sorts the ids, so each page is read only once.
-_SIZES = """SELECT COUNT(*), TOTAL(1 + {varint} + size), MAX(key)
-    FROM (SELECT row.key AS key, {size} AS size
-    FROM revisions AS row WHERE row.id IN (SELECT id FROM {live}) LIMIT -1)"""
+_SIZES = """SELECT COUNT(*), TOTAL({field} + size), MAX(key) FROM (SELECT key, {size} AS size
+    FROM (SELECT key, length(key) AS key_bytes, {value_bytes} AS value_bytes, create_revision,
+        id>>{shift} AS mod_revision, version, lease
+    FROM revisions WHERE id IN (SELECT id FROM {live}) LIMIT -1) LIMIT -1)"""
 _GROWTH = """SELECT COUNT(*), TOTAL(CASE WHEN {interval} THEN (version=1) - (id&1) ELSE 0 END)
     FROM (SELECT id, key, version FROM revisions WHERE id>=? AND id<? ORDER BY id LIMIT ?)"""
 
 
-def _varint_size_sql(number: str) -> str:
-    """Return SQL for the length in bytes of a number encoded as a protobuf varint."""
-    steps = "".join(f" WHEN {number}<{1 << 7 * size} THEN {size}" for size in range(1, 9))
-    return f"(CASE WHEN {number}<0 THEN 10{steps} ELSE 9 END)"
+def _field_size_sql(number: str) -> str:
+    """Return SQL for the size of a protobuf tag and the varint ``number``. Protobuf omits both for 0."""
+    steps = "".join(f" WHEN {number}<{1 << 7 * size} THEN {1 + size}" for size in range(1, 9))
+    return f"(CASE WHEN {number}<=0 THEN 11*({number}<0){steps} ELSE 10 END)"
 
 
-def key_value_size_sql(value_length: str) -> str:
-    """Return SQL for the encoded size of a KeyValue. Protobuf omits fields that are empty or 0."""
-    blobs = [
-        f"(CASE {one} WHEN 0 THEN 0 ELSE 1 + {_varint_size_sql(one)} + {one} END)"
-        for one in ("length(row.key)", value_length)
-    ]
-    numbers = [
-        f"(CASE {one} WHEN 0 THEN 0 ELSE 1 + {_varint_size_sql(one)} END)"
-        for one in ("row.create_revision", f"(row.id>>{MAIN_REVISION_SHIFT})", "row.version", "row.lease")
-    ]
-    return " + ".join((*blobs, *numbers))
-
-
+_KEY_VALUE_SIZE = "key_bytes + value_bytes + " + " + ".join(
+    map(_field_size_sql, ("key_bytes", "value_bytes", "create_revision", "mod_revision", "version", "lease"))
+)
 BOUNDED_RANGE_SQL, OPEN_RANGE_SQL = "key>=? AND key<?", "key>=?"
 _CHANGED = " AND key IN (SELECT key FROM revisions WHERE id>=? AND id<?)"
 _RANGES = {
@@ -120,11 +114,17 @@ _RANGES = {
 _MEASURES = {
     (interval, with_value): _SIZES.format(
         live=LIVE_KEYS_SQL.format(interval=interval),
-        varint=_varint_size_sql("size"),
-        size=key_value_size_sql("ifnull(length(row.value), 0)" if with_value else "0"),
+        field=_field_size_sql("size"),
+        size=_KEY_VALUE_SIZE,
+        value_bytes="ifnull(length(value), 0)" if with_value else "0",
+        shift=MAIN_REVISION_SHIFT,
     )
     for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL, BOUNDED_RANGE_SQL + _CHANGED, OPEN_RANGE_SQL + _CHANGED)
     for with_value in (True, False)
+}
+_LIVE_IDS = {
+    interval: f"SELECT json_group_array(id) FROM {LIVE_KEYS_SQL.format(interval=interval)}"  # noqa: S608
+    for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)
 }
 _GROWTHS = {interval: _GROWTH.format(interval=interval) for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)}
 _COUNTS = {interval: _COUNT.format(interval=interval) for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)}
@@ -333,9 +333,27 @@ def select_range(
     if not range_end:
         row = find_latest_key_row(session, key, bound, with_value=with_value)
         return () if row is None or limit == 0 else (row,)
+    return map(KeyRow._make, select_range_columns(session, key, range_end, bound, limit=limit, with_value=with_value))
+
+
+def select_range_columns(
+    session: SqlConnection, key: bytes, range_end: bytes, bound: int, *, limit: int, with_value: bool
+) -> Iterable[tuple[Any, ...]]:
+    """Like ``select_range``, but return plain tuples, which is faster."""
+    interval, bindings = range_condition(key, range_end or key + b"\0")
+    return session.execute(_RANGES[interval, with_value], (*bindings, bound, limit))
+
+
+def live_row_ids(session: SqlConnection, key: bytes, range_end: bytes, bound: int, limit: int) -> list[int]:
+    """Return the ids of the rows that ``select_range`` would return. The query reads only the index."""
     interval, bindings = range_condition(key, range_end)
-    statement = _RANGES[interval, with_value]
-    return map(KeyRow._make, session.execute(statement, (*bindings, bound, limit)))
+    row_ids: list[int] = json.loads(_fetch_only_row(session, _LIVE_IDS[interval], (*bindings, bound, limit))[0])
+    return row_ids
+
+
+def select_rows_by_id(session: SqlConnection, row_ids: list[int]) -> Iterable[tuple[Any, ...]]:
+    """Lazily return the columns of a ``KeyRow`` for each of these existing rows, in the given order."""
+    return session.execute(_ROWS_BY_ID, (str(row_ids),))
 
 
 def count_keys(session: SqlConnection, key: bytes, range_end: bytes, bound: int) -> int:
