@@ -296,6 +296,7 @@ _MESSAGE_TYPES: dict[int, tuple[type[Message], type[Message]]] = {
     KvCommandKind.BEARER_TOKEN_REVOKE: (bearer_pb2.RevokeTokenRequest, rpc.AuthenticateResponse),
 }
 KIND_BY_REQUEST_TYPE = {request: KvCommandKind(kind) for kind, (request, _) in reversed(_MESSAGE_TYPES.items())}
+_KIND_BY_NUMBER = {int(kind): kind for kind in KvCommandKind}
 _KIND_BY_RESPONSE_TYPE = {response: kind for kind, (_, response) in reversed(_MESSAGE_TYPES.items())}
 
 
@@ -323,7 +324,7 @@ def encode_command(command: KvCommand) -> bytes:
     if type(command) is PrevKvCommand:
         message = _MAY_OMIT_PREV_KVS_FIELD + message
     if command.caller is None:
-        return bytes((command.kind,)) + message
+        return b"%c%b" % (command.kind, message)
     name = command.caller.name.encode()
     head = _CALLER_HEADER.pack(command.caller.revision, len(name))
     return bytes((command.kind | _HAS_CALLER_FLAG,)) + head + name + message
@@ -335,28 +336,22 @@ def decode_command(data: bytes) -> KvCommand:
     Raises NotCapable for a command that this version does not know, so that a newer member cannot
     crash an older one.
     """
+    caller, start = None, 1
     try:
-        if not data[0] & _HAS_CALLER_FLAG:
-            kind = KvCommandKind(data[0])
-            return _parse_command(kind, data[1:], None)
-        kind = KvCommandKind(data[0] & ~_HAS_CALLER_FLAG)
-        revision, size = _CALLER_HEADER.unpack_from(data, 1)
-        start = 1 + _CALLER_HEADER.size
-        name = data[start : start + size]
-        if len(name) < size:
-            raise errors.NotCapable
-        caller = Caller(name.decode(), revision)
-        return _parse_command(kind, data[start + size :], caller)
+        kind = _KIND_BY_NUMBER[data[0] & ~_HAS_CALLER_FLAG]
+        if data[0] & _HAS_CALLER_FLAG:
+            revision, size = _CALLER_HEADER.unpack_from(data, 1)
+            start += _CALLER_HEADER.size + size
+            if len(data) < start:
+                raise errors.NotCapable
+            caller = Caller(data[start - size : start].decode(), revision)
+        request: Any = _MESSAGE_TYPES[kind][0].FromString(data[start:])
     except (IndexError, ValueError, KeyError, DecodeError, struct.error) as error:
         raise errors.NotCapable from error
-
-
-def _parse_command(kind: KvCommandKind, message: bytes, caller: Caller | None) -> KvCommand:
-    request: Any = _MESSAGE_TYPES[kind][0].FromString(message)
-    update = as_compare_and_put(request) if kind is KvCommandKind.TXN else None
-    if message.startswith(_MAY_OMIT_PREV_KVS_FIELD):
+    if data.startswith(_MAY_OMIT_PREV_KVS_FIELD, start):
         return PrevKvCommand(kind, request, caller=caller)
-    return KvCommand(kind, request, None, caller, len(message), update)
+    update = as_compare_and_put(request) if kind is KvCommandKind.TXN else None
+    return KvCommand(kind, request, None, caller, len(data) - start, update)
 
 
 def encode_response(response: Any) -> bytes:
@@ -420,14 +415,8 @@ def count_operations(operations: Sequence[int], leases: Sequence[tuple[int, int]
     """
     granted = len([ttl_s for _, ttl_s in leases if ttl_s >= 0]) if leases else 0
     deletes, txns = operations.count(DELETE_OP_MARKER), operations.count(TXN_OP_MARKER)
-    return OperationCounts(
-        puts=len(operations) - deletes - txns,
-        deletes=deletes,
-        txns=txns,
-        put_bytes=sum(operations) + deletes - TXN_OP_MARKER * txns,
-        leases_granted=granted,
-        leases_revoked=len(leases) - granted,
-    )
+    puts, put_bytes = len(operations) - deletes - txns, sum(operations) + deletes - TXN_OP_MARKER * txns
+    return tuple.__new__(OperationCounts, (puts, deletes, txns, put_bytes, granted, len(leases) - granted))
 
 
 def has_multiple_operations(response: rpc.TxnResponse) -> bool:
@@ -490,10 +479,10 @@ def decode_kv_metadata(data: bytes) -> KvEntryMetadata:
     if version != METADATA_VERSION:
         raise ValueError(f"unsupported entry metadata version {version}")
     middle = _FIXED_BYTES + leases * _LEASE.size
-    changed = tuple(_LEASE.iter_unpack(data[_FIXED_BYTES:middle]))
+    changed = tuple(_LEASE.iter_unpack(data[_FIXED_BYTES:middle])) if leases else ()
     end = middle + (0 if alarms == _ALARMS_UNCHANGED else alarms * _ALARM.size)
     raised = None if alarms == _ALARMS_UNCHANGED else frozenset(_ALARM.iter_unpack(data[middle:end]))
     listed = None if every_lease else changed
     auth = data[end:] or None
-    activity = OperationCounts(*_ACTIVITY.unpack_from(data, _METADATA_HEADER.size))
-    return KvEntryMetadata(revision, compact, finished, listed, raised, downgrade, auth, activity)
+    activity = tuple.__new__(OperationCounts, _ACTIVITY.unpack_from(data, _METADATA_HEADER.size))
+    return tuple.__new__(KvEntryMetadata, (revision, compact, finished, listed, raised, downgrade, auth, activity))

@@ -89,6 +89,7 @@ class EtcdStateMachine:
         self.auth = AuthCache()
         # Speculative state, owned by the writer thread.
         self._keys = store.KeyWriter()
+        self._compare_and_put = txn.CompareAndPutExecutor(self._keys)
         self._compact_revision = NEVER_COMPACTED
         self._finished_compact_revision = NEVER_COMPACTED
         self._step_size = compaction.CompactionStepSizer()
@@ -196,7 +197,7 @@ class EtcdStateMachine:
             return self._change_users(session, command)
         self._keys.begin_request()
         if command.compare_and_put is not None:
-            response = txn.execute_compare_and_put(command.compare_and_put, session, self._keys)
+            response = self._compare_and_put.execute(session, command.compare_and_put)
             if response is not None:
                 return response
         if type(command) is commands.PrevKvCommand:
@@ -429,7 +430,8 @@ class EtcdStateMachine:
         if decoded.auth_version is not None:
             self.auth.on_applied(decoded.auth_version)
         self.downgrade_target = decoded.downgrade_target
-        self.operation_counts = OperationCounts(*map(add, self.operation_counts, decoded.operation_counts))
+        totals = map(add, self.operation_counts, decoded.operation_counts)
+        self.operation_counts = tuple.__new__(OperationCounts, totals)
         self._advance(decoded.revision, decoded.compact_revision, decoded.finished_compact_revision)
         if decoded.leases is None or decoded.leases:
             ahead = self._unapplied_lease_changes

@@ -534,7 +534,7 @@ class KeyWriter:
         self.revision = self._main
         number = self._main << MAIN_REVISION_SHIFT | sub << SUB_REVISION_SHIFT
         list(session.execute(_INSERT, (number, key, created, version, lease, value)))
-        self.latest_rows.record(KeyRow(key, number, created, version, lease, None))
+        self.latest_rows.record(tuple.__new__(KeyRow, (key, number, created, version, lease, None)))
         return self.revision
 
     def delete_range(self, session: SqlConnection, request: rpc_pb2.DeleteRangeRequest) -> rpc_pb2.DeleteRangeResponse:

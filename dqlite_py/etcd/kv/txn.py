@@ -33,28 +33,34 @@ _UNKNOWN_TARGET: tuple[Callable[[KeyRow], Any], str] = (lambda _row: 0, "")
 _ALWAYS: Callable[[Any, Any], bool] = lambda _found, _wanted: True  # noqa: E731
 
 
-def execute_compare_and_put(
-    parts: CompareAndPut, session: SqlConnection, writer: KeyWriter
-) -> rpc_pb2.TxnResponse | None:
-    """Execute a transaction that consists of one compare and one put, on a fast path.
+class CompareAndPutExecutor:
+    """The fast path for transactions that consist of one compare and one put. Only for the writer thread."""
 
-    Returns None, without any effect, unless the compare holds and tests the mod revision of the put's
-    key for equality, as Kubernetes does. The caller then runs the transaction with the general ``execute_txn``.
-    """
-    compare, put = parts
-    key, lease = put.key, put.lease
-    if (compare.target, compare.result, compare.key) != (_MOD, _EQUAL, key):
-        return None
-    previous = writer.latest_row(session, key)
-    if compare.mod_revision != (0 if previous is None else previous.id >> store.MAIN_REVISION_SHIFT):
-        return None
-    if lease and not leases.can_attach_keys(session, lease):
-        raise errors.LeaseNotFound
-    revision = writer.write_key(session, key, put.value, lease, previous)
-    response = rpc_pb2.TxnResponse(succeeded=True)
-    response.responses.add().response_put.header.revision = revision
-    response.header.revision = revision
-    return response
+    def __init__(self, writer: KeyWriter) -> None:
+        self._writer = writer
+        # Each response is a copy of this one, which takes a third of the time of building it.
+        self._response = response = rpc_pb2.TxnResponse(succeeded=True)
+        self._header, self._put_header = response.header, response.responses.add().response_put.header
+
+    def execute(self, session: SqlConnection, parts: CompareAndPut) -> rpc_pb2.TxnResponse | None:
+        """Execute the transaction, and return its response. Raises LeaseNotFound.
+
+        Returns None, without any effect, unless the compare holds and tests the mod revision of the put's
+        key for equality, as Kubernetes does. The caller then runs the transaction with ``execute_txn``.
+        """
+        (compare, put), writer = parts, self._writer
+        key, lease = put.key, put.lease
+        if compare.target != _MOD or compare.result != _EQUAL or compare.key != key:
+            return None
+        previous = writer.latest_rows.get(key) or writer.latest_row(session, key)
+        if compare.mod_revision != (0 if previous is None else previous.id >> store.MAIN_REVISION_SHIFT):
+            return None
+        if lease and not leases.can_attach_keys(session, lease):
+            raise errors.LeaseNotFound
+        self._header.revision = self._put_header.revision = writer.write_key(session, key, put.value, lease, previous)
+        response = rpc_pb2.TxnResponse()
+        response.CopyFrom(self._response)
+        return response
 
 
 class _Branch(NamedTuple):

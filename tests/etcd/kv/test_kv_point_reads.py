@@ -197,12 +197,12 @@ def test_a_read_sees_the_revision_committed_when_it_runs(etcd: SingleEtcd, count
     assert (values([response]), response.header.revision) == ([[b"new"]], etcd.kv.revision)
 
 
-def test_queued_reads_are_authorized_if_authentication_was_enabled_meanwhile(
+def test_queued_reads_are_retried_if_the_permissions_became_stale_meanwhile(
     etcd: SingleEtcd, counted: TransactionCounter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
         answer = start_read(etcd, b"a")
-        monkeypatch.setattr(etcd.machine.auth, "is_auth_disabled", False)
+        monkeypatch.setattr(etcd.machine.auth, "fresh_state", None)
         while not answer.done():
             await asyncio.sleep(0)
         assert answer.needs_retry
