@@ -40,7 +40,7 @@ PAUSE_READING_BUFFER_BYTES = 256 * 1024  # of output that the peer has not read
 WRITE_AHEAD_BYTES = 64 * 1024  # of unread output, beyond which response data stays queued
 SLICE_BYTES = 64 * 1024  # of input per time slice; larger slices batch better
 THROTTLED_SLICE_BYTES = 1024  # for a throttled peer, or one whose handlers wait to start
-THROTTLE_CHECK_BYTES = 4 * 1024  # within a slice, throttling is checked at this interval
+THROTTLE_CHECK_BYTES = 4 * 1024  # of further frames within a slice, after which throttling is checked
 TENANT_SLICE_BYTES = 2 * 1024  # while other clients are active
 # The longest delay of a PING acknowledgement; see ``H2Connection.on_ping``. It far exceeds the interval of
 # Kubernetes' progress notifications, each of which would otherwise cause a new PING.
@@ -235,7 +235,7 @@ class H2Protocol(asyncio.Protocol):
         end = at + (THROTTLED_SLICE_BYTES if is_slowed else self._slice_bytes)
         self._is_processing = more = True
         while more and at < end:
-            begin, at = at, min(end, at + THROTTLE_CHECK_BYTES)
+            begin, at = at, min(at + connection.framer.missing_bytes + THROTTLE_CHECK_BYTES, end)
             connection.receive(data[begin:at], now_s)
             more = at < len(data) and not connection.is_closed
             if connection.depleted_limiters and not is_throttled and connection.is_throttled(now_s):

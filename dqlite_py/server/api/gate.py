@@ -343,7 +343,8 @@ class AccessGate:
             raise UserEmpty  # an anonymous client must not even get validation errors
         if needs_login and caller is ANONYMOUS_CALLER:  # authentication was disabled during these checks
             raise self._strangers.refusal(call.client_address)
-        return replace(call, caller=caller, is_restricted=is_restricted)
+        admitted = call.with_caller(caller)
+        return admitted if is_restricted == call.is_restricted else replace(admitted, is_restricted=is_restricted)
 
 
 class _LeaderMonitor:

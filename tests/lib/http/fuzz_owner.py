@@ -226,7 +226,7 @@ class FuzzServer:
 
     def _check_memory(self) -> None:
         connection = self.connection
-        framer = connection._framer
+        framer = connection.framer
         assert len(framer._buffer) < FRAME_BYTES + FRAME_HEAD_BYTES
         if framer._block is not None:
             assert framer._block.size_bytes <= self.limits.max_header_block_bytes

@@ -104,7 +104,7 @@ class H2Connection:
         self.last_stream_id = 0
         self._refuse_after: int | None = None  # set at shutdown: higher stream ids are refused
         self._history = ClosedStreamHistory()
-        self._framer = FrameParser(limits, self)
+        self.framer = FrameParser(limits, self)
         # Since when the rest of a frame, or the peer's first SETTINGS frame, has been outstanding.
         self.incomplete_since_s: float | None = now_s
         self.is_closed = False
@@ -122,7 +122,7 @@ class H2Connection:
         if self.is_closed:
             return
         self.last_received_s = now_s
-        framer = self._framer
+        framer = self.framer
         try:
             framer.feed(data)
         except H2ConnectionError as violation:
@@ -135,7 +135,7 @@ class H2Connection:
     @property
     def has_peer_settings(self) -> bool:
         """Whether the peer has sent its preface and its first SETTINGS frame."""
-        return self._framer.has_peer_settings
+        return self.framer.has_peer_settings
 
     def is_throttled(self, now_s: float) -> bool:
         """Return whether the peer is slowed down because it is near a rate limit on frames."""
@@ -298,7 +298,7 @@ class H2Connection:
         """Break the reference cycles of a closed connection that never had a stream."""
         assert self.is_closed
         assert not self.last_stream_id
-        self._framer.break_cycles()
+        self.framer.break_cycles()
         del self._handler
 
     # --- requests that arrive in one read; see ``grpc.fast_path`` ---------------------------------
@@ -310,7 +310,7 @@ class H2Connection:
         The connection's state does not change. To accept the request, call
         ``open_fast_path_stream`` or ``reserve_fast_path_response``.
         """
-        framer, size, unpack = self._framer, len(data), frames.FRAME_HEADER.unpack_from
+        framer, size, unpack = self.framer, len(data), frames.FRAME_HEADER.unpack_from
         if size < 2 * frames.FRAME_HEADER_BYTES or self.is_closed or self.is_refusing_streams or self.depleted_limiters:
             return None
         _, length, *kind, stream_id = unpack(data)

@@ -92,6 +92,7 @@ class FrameParser:
         "has_peer_settings",
         "is_mid_frame",
         "made_progress",
+        "missing_bytes",
     )
 
     def __init__(self, limits: H2Limits, receiver: FrameReceiver) -> None:
@@ -114,6 +115,7 @@ class FrameParser:
         )
         self.has_peer_settings = False  # the first SETTINGS frame has arrived
         self.made_progress = False  # the last input completed a frame, and any header block
+        self.missing_bytes = 0  # of the incomplete frame, if its length is known
         self.is_mid_frame = False  # a frame or header block is incomplete
 
     def break_cycles(self) -> None:
@@ -133,12 +135,13 @@ class FrameParser:
                 self._buffer, self.is_mid_frame = data, True
                 return
             begin, self._has_preface = len(frames.PREFACE), True
-        start, size = begin, len(data)
+        start, size, self.missing_bytes = begin, len(data), 0
         while (payload_at := start + FRAME_HEADER_BYTES) <= size:
             length_high, length, kind_and_flags, stream_id = _unpack_header(data, start)
             if length_high or length > DEFAULT_FRAME_BYTES:
                 raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "a frame is too large")
             if (end := payload_at + length) > size:
+                self.missing_bytes = end - size
                 break
             start, payload = end, data[payload_at:end]
             stream_id &= STREAM_ID_MASK
