@@ -30,20 +30,27 @@ NO_PREV_KV = UNBOUNDED_ID  # as a ``prev_kv_floor``, it is above every revision
 TRANSIENT_READ_ERRORS = (Compacted, *RETRIABLE_READ_ERRORS)
 
 _REVISION = f"(new.id>>{MAIN_REVISION_SHIFT})"
+_COLUMNS = "SELECT new.id, new.key, new.create_revision, new.version, new.lease, new.value"
 # Selects changes together with the versions that they replace. ?1 is the ``prev_kv_floor``.
-_EVENTS = f"""SELECT new.id, new.key, new.create_revision, new.version, new.lease, new.value,
-    old.id, old.create_revision, old.version, old.lease, old.value
-    FROM {{source}} LEFT JOIN revisions AS old ON old.id=CASE
+_WITH_PREV_KV = f"""{_COLUMNS}, old.id, old.create_revision, old.version, old.lease, old.value
+    FROM {{}} LEFT JOIN revisions AS old ON old.id=CASE
         WHEN {_REVISION}>?1 AND {_REVISION}!=new.create_revision
         THEN (SELECT id FROM revisions WHERE key=new.key AND id<{_REVISION}<<{MAIN_REVISION_SHIFT}
             ORDER BY id DESC LIMIT 1)
-        END AND NOT old.id&{TOMBSTONE_BIT}"""  # noqa: S608 (built from constants)
-_EVENTS_BY_ID = _EVENTS.format(source="json_each(?2) AS wanted CROSS JOIN revisions AS new ON new.id=wanted.value")
-_EVENTS_OF_SPAN = _EVENTS.format(source="revisions AS new") + " WHERE new.id>=?2 AND new.id<?3 AND {} ORDER BY new.id"
-_EVENTS_OF_KEY = _EVENTS_OF_SPAN.format("new.key=?4")
+        END AND NOT old.id&{TOMBSTONE_BIT} {{}}"""  # noqa: S608 (built from constants)
+
+
+def _event_statements(source: str, condition: str = "") -> tuple[str, str]:
+    """Return the statements that select some changes, without and with their previous values."""
+    return f"{_COLUMNS}, NULL FROM {source} {condition}", _WITH_PREV_KV.format(source, condition)
+
+
+_EVENTS_BY_ID = _event_statements("json_each(?2) AS wanted CROSS JOIN revisions AS new ON new.id=wanted.value")
 # The unary plus keeps SQLite from choosing the index on keys, which would sort every match.
-_EVENTS_OF_RANGE = _EVENTS_OF_SPAN.format("+new.key>=?4 AND +new.key<?5")
-_EVENTS_OF_OPEN_RANGE = _EVENTS_OF_SPAN.format("+new.key>=?4")
+_EVENTS_OF_KEY, _EVENTS_OF_RANGE, _EVENTS_OF_OPEN_RANGE = (
+    _event_statements("revisions AS new", f"WHERE new.id>=?2 AND new.id<?3 AND {keys} ORDER BY new.id")
+    for keys in ("new.key=?4", "+new.key>=?4 AND +new.key<?5", "+new.key>=?4")
+)
 _CHANGED_KEYS = "SELECT id, key FROM revisions WHERE id>=? AND id<? ORDER BY id"
 # Seeks the last row of each revision, whose sub revision is the number of rows before it.
 _ROW_COUNT = f"""WITH RECURSIVE last(id) AS (SELECT MAX(id) FROM revisions WHERE id<?2 UNION ALL
@@ -147,19 +154,22 @@ class HistoryReader:
         return EncodedHistoryRows(len(fields), b"".join(fields), span.end_id)
 
 
-def _encode_events(session: SqlConnection, statement: str, bindings: Sequence[object]) -> Iterator[EncodedEvent]:
-    """Run a statement of the form ``_EVENTS``, and yield an event for each row.
+def _encode_events(
+    session: SqlConnection, statements: tuple[str, str], bindings: Sequence[object]
+) -> Iterator[EncodedEvent]:
+    """Run one of the ``_event_statements``, and yield an event for each row. The first binding is the floor.
 
     All rows pass through one message, because creating a message costs more than filling it. The
     message keeps the memory of every value until the iterator is dropped.
     """
     response = rpc.WatchResponse()
     event = response.events.add()
-    new, old, serialize = event.kv, None, response.SerializeToString
-    for row in session.execute(statement, bindings):
+    new, old, serialize, event_type = event.kv, None, response.SerializeToString, 0
+    for row in session.execute(statements[bindings[0] != NO_PREV_KV], bindings):
         row_id, key, new.create_revision, new.version, new.lease, value, old_id = row[:7]
         new.key, new.mod_revision, new.value = key, row_id >> MAIN_REVISION_SHIFT, value or b""
-        event.type = row_id & TOMBSTONE_BIT
+        if event_type != row_id & TOMBSTONE_BIT:
+            event.type = event_type = row_id & TOMBSTONE_BIT
         if old_id is not None:
             old = event.prev_kv
             old.key, old.mod_revision = key, old_id >> MAIN_REVISION_SHIFT
