@@ -54,6 +54,8 @@ Parameters: TypeAlias = Sequence[Value] | Mapping[str, Value]
 Row: TypeAlias = tuple[Value, ...]
 # Receives the columns and a lazy iterator of rows, so only one row needs to be in memory.
 RowConsumer: TypeAlias = Callable[[list[tuple[str, str]], Iterable[Row]], None]
+# Receives ``rows_affected``, ``total_changes`` and ``last_insert_rowid`` of one statement.
+CounterConsumer: TypeAlias = Callable[[int, int, int], None]
 
 # Statements that report how many rows they changed.
 _COUNTED: Final = DML_VERBS | {"WITH"}
@@ -83,6 +85,9 @@ class ExecutionResult(ChangeCounters):
     columns: list[tuple[str, str]] = field(default_factory=list)  # name, declared type or ""
     may_have_written: bool = False
     written_tables: TableSet = NO_TABLES  # may include more than were really changed
+
+
+_Execute: TypeAlias = Callable[[apsw.Cursor, str, Sequence[Parameters], ExecutionResult], None]
 
 
 class _Plan(NamedTuple):
@@ -177,6 +182,7 @@ class StatementRunner:
         self._execution: SupervisedStatement | None = None
         self._schema_bytes: int | None = None  # the size before it, if it changes the schema
         self._has_large_constants = False
+        self._skips_savepoints = False  # for its later runs, so only SQLite undoes one that fails
         self._rejected_sql = ""  # the text that SQLite saw, if it failed with SQLITE_ERROR
         self.failed_halfway = False  # the last statement failed, but its changed rows may remain
 
@@ -200,40 +206,61 @@ class StatementRunner:
                 self._kept_change_count = self._log.pending_count
         return result
 
+    def can_repeat(self, result: ExecutionResult) -> bool:
+        """Return whether the statement that has just run with this result needs no checks between further runs.
+
+        That holds for a write to ordinary tables that returns no rows, unless anything observes its single runs.
+        """
+        authorizer = self._authorizer
+        is_plain = self._plan.counts_changes and result.may_have_written and not result.columns
+        is_observed = self._log is not None or self._continues_on_error or authorizer.client_functions is not None
+        if not is_plain or is_observed or authorizer.table_access.zone_use is not None:
+            return False
+        has_few_names = len(analyze(self._plan.sql).parameters.names) <= _MAX_VALUES_BOUND_BY_NAME
+        return has_few_names and self.table_access(needs_program=False).written_tables is not None
+
+    def run_again(self, runs: Sequence[Parameters], report: CounterConsumer) -> ExecutionResult:
+        """Run the last statement, which ``can_repeat``, as a further statement of the request for each of ``runs``.
+
+        Return the result of all of them together. Raises like ``run``.
+        """
+        return self._run(self._plan.sql, runs, partial(self._execute_again, report), counts=True)
+
     def _rewrite_and_run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer) -> ExecutionResult:
         """Rewrite the statement for a replicated database, and run it."""
         state = self._authorizer.state
         plan = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql)
         self._plan, self._prefix_chars = plan, plan.prefix_chars
         self._defers_keys |= plan.may_defer_keys
+        execute = partial(self._execute, consume)
         if not (plan.drops_table and state.drops_without_cascade and state.enforces_foreign_keys):
-            return self._run(plan.sql, runs, consume, counts=plan.counts_changes)
+            return self._run(plan.sql, runs, execute, counts=plan.counts_changes)
         state.set_foreign_keys(False)
         try:
-            return self._run(plan.sql, runs, consume, counts=plan.counts_changes)
+            return self._run(plan.sql, runs, execute, counts=plan.counts_changes)
         finally:
             state.set_foreign_keys(True)
 
-    def _run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer, *, counts: bool) -> ExecutionResult:
+    def _run(self, sql: str, runs: Sequence[Parameters], execute: _Execute, *, counts: bool) -> ExecutionResult:
         connection, authorizer, result = self._connection, self._authorizer, ExecutionResult()
         start, calls_before = authorizer.state.total_changes(), authorizer.call_count
         connection.set_progress_handler(self._should_stop, _PROGRESS_CHECK_STEPS, id=self)
         authorizer.should_stop = self._should_stop
         cursor = connection.cursor()
         self._execution = self._schema_bytes = None
+        self._skips_savepoints = False
         start_bytes = apsw.memory_used()
         try:
             self._admit(sql)
             if (mask := self._plan.optimize_mask) is not None:
                 authorizer.unanalyzed_tables = optimize.skipped_tables(connection, mask)
-            if len(sql) > 2 * _MAX_VALUES_BOUND_BY_NAME and any(map(_has_many_names, runs)):
-                runs = self._by_position(sql, runs)
             with STATEMENT_SUPERVISOR.supervise(connection, self._deadline, sql, self._number) as self._execution:
-                self._execute(cursor, sql, runs, consume, result, counts=counts)
+                execute(cursor, sql, runs, result)
         except ThreadAbandoned:
             cursor.close(True)
             raise
         except BaseException as error:
+            start += result.total_changes  # of the statements that ``run_again`` has reported
             self._rejected_sql = sql if isinstance(error, apsw.SQLError) else ""
             if counts and result.may_have_written:
                 self._count_failed(start)
@@ -276,7 +303,9 @@ class StatementRunner:
     def _may_have_kept_rows(self, error: BaseException, start: int) -> bool:
         """Return whether a failed statement, before which total_changes() was ``start``, may have left changes."""
         is_counted = self._authorizer.state.total_changes() != start
-        return is_counted or (isinstance(error, apsw.ConstraintError) and self._authorizer.may_keep_uncounted_rows)
+        if isinstance(error, apsw.ConstraintError):
+            return is_counted or self._authorizer.may_keep_uncounted_rows
+        return is_counted or self._skips_savepoints
 
     def _written_tables(self, *, needs_program: bool) -> TableSet:
         tables = self.table_access(needs_program=needs_program).written_tables
@@ -313,23 +342,22 @@ class StatementRunner:
         return [[values[key] for key in keys] if isinstance(values, Mapping) else values for values in runs]
 
     def _execute(
-        self,
-        cursor: apsw.Cursor,
-        sql: str,
-        runs: Sequence[Parameters],
-        consume: RowConsumer,
-        result: ExecutionResult,
-        *,
-        counts: bool,
+        self, consume: RowConsumer, cursor: apsw.Cursor, sql: str, runs: Sequence[Parameters], result: ExecutionResult
     ) -> None:
         """Compile the statement under its limits, and run it for each set of parameters."""
-        authorizer = self._authorizer
+        authorizer, counts = self._authorizer, self._plan.counts_changes
+        if len(sql) > 2 * _MAX_VALUES_BOUND_BY_NAME and any(map(_has_many_names, runs)):
+            runs = self._by_position(sql, runs)
         self._begin(sql, runs)
         if self._plan.only_describes:
             self._describe(sql, runs[0] if runs else (), consume, result)
             return
         cursor.exec_trace = self._make_tracer(result, runs)
-        for parameters in runs or [()]:
+        for number, parameters in enumerate(runs or [()]):
+            if number == 1 and self.can_repeat(result):
+                self._skips_savepoints = self._undoes_each
+                self._repeat(cursor, sql, runs[1:], result)
+                return
             authorizer.reset_compiled_write_count()
             if authorizer.client_functions is not None:
                 authorizer.client_functions.lower_limits()
@@ -359,6 +387,53 @@ class StatementRunner:
                 self._release_savepoint()  # SQLite counts the rows that virtual tables flush here
             else:
                 cursor.exec_trace = None  # the remaining runs use the same statement
+
+    def _execute_again(
+        self,
+        report: CounterConsumer,
+        cursor: apsw.Cursor,
+        sql: str,
+        runs: Sequence[Parameters],
+        result: ExecutionResult,
+    ) -> None:
+        connection, execution = self._connection, self._execution
+        assert execution is not None
+        self._authorizer.begin(sql, runs[0])
+        self._authorizer.set_changes_counter_for_triggers()
+        start, result.may_have_written = connection.total_changes(), True
+
+        def end_statement() -> None:
+            total = connection.total_changes() - start
+            report(result.changes, total - result.total_changes, connection.last_insert_rowid())
+            result.total_changes = total
+            execution.number = self._number = self._number + 1
+
+        self._repeat(cursor, sql, runs, result, end_statement)
+        self._number -= 1  # ``_complete`` counts the last one
+
+    def _repeat(
+        self,
+        cursor: apsw.Cursor,
+        sql: str,
+        runs: Sequence[Parameters],
+        result: ExecutionResult,
+        after_run: Callable[[], object] = bool,
+    ) -> None:
+        """Run a statement that ``can_repeat`` for each set of parameters. As in SQLite, a run has no savepoint."""
+        authorizer, execution = self._authorizer, self._execution
+        assert execution is not None
+
+        def counted() -> Iterator[Parameters]:
+            for parameters in runs:
+                authorizer.reset_compiled_write_count()
+                yield parameters  # apsw completes this run before it takes the next set
+                if execution.stop_reason is not None:
+                    raise apsw.InterruptError("interrupted")
+                self._count(result)
+                after_run()
+
+        cursor.exec_trace, can_cache = None, authorizer.may_use_cached_program
+        cursor.executemany(sql, counted(), prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache)
 
     def _begin(self, sql: str, runs: Sequence[Parameters]) -> None:
         """Enable the authorizer, and refuse a statement that needs the client's functions or its time zone."""

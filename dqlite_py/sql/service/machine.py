@@ -309,8 +309,10 @@ class SqlMachine:
         response, writes, encoder = pb.ExecuteResponse(), False, values.ResultEncoder(MAX_RESULT_BYTES)
         tables: TableSet = NO_TABLES
         results = response.results
+        queued, position = request.statements, 0
         try:
-            for statement in request.statements:
+            while position < len(queued):
+                statement, position = queued[position], position + 1
                 if results and request.connection.limits_each_statement:
                     cpu_deadline.renew()
                 intent.before_statement(session, statements, statement.sql)
@@ -330,6 +332,9 @@ class SqlMachine:
                 results.append(encoded)
                 writes |= result.may_have_written
                 tables = union_tables(tables, result.written_tables)
+                if position < len(queued) and queued[position].sql == statement.sql and statements.can_repeat(result):
+                    tables = union_tables(tables, _run_repetitions(statements, command, response))
+                    position = len(results)
             if tables is None:
                 self.stamp_sqlite_version_after_ddl(session)
             written = _end_request(statements, results)
@@ -419,6 +424,28 @@ def _start_unless_ended(deadline: CpuDeadline) -> None:
     if deadline.stopped:  # interrupted, cancelled or revoked while queued
         raise whole_request_error(SQLITE_INTERRUPT, "interrupted", pb.Reason.INTERRUPTED_BY_CLIENT)
     deadline.start_lazily()
+
+
+def _run_repetitions(statements: StatementRunner, command: SqlCommand, response: pb.ExecuteResponse) -> TableSet:
+    """Run the next statements that differ from the last one only in their values, and return the written tables.
+
+    Clients without ``executemany`` send one statement for each row. ``response`` has a result for each that has run.
+    """
+    queued, done, add = command.request.statements, len(response.results), response.results.add
+    sql, runs = queued[done - 1].sql, []
+    for position in range(done, len(queued)):
+        statement = queued[position]
+        if statement.sql != sql or len(sets := statement.parameters) != 1:
+            break
+        runs.append(values.decode_parameter_set(sets[0]))
+    renew = command.cpu_deadline.renew if command.request.connection.limits_each_statement else bool
+
+    def report(rows_affected: int, total_changes: int, last_insert_rowid: int) -> None:
+        add(rows_affected=rows_affected, total_changes=total_changes, last_insert_rowid=last_insert_rowid)
+        renew()
+
+    renew()
+    return statements.run_again(runs, report).written_tables if runs else NO_TABLES
 
 
 def _end_request(statements: StatementRunner, results: Sequence[pb.Result]) -> int:
