@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from itertools import repeat, starmap
 from typing import Any, Self, SupportsIndex, overload
 
 from dqlite_py.lib.sqltext import DML_VERBS, INSERT_VERBS
@@ -76,7 +77,7 @@ class ResultSet:
             taken = list(buffer)
             buffer.clear()
             return taken
-        return [buffer.popleft() for _ in range(count)]
+        return self.pop_buffered_rows(count)
 
     async def prefetch(self, count: int | None = None) -> None:
         """Wait until ``count`` rows, or all, are buffered. Raises the same errors as ``fetch``."""
@@ -93,6 +94,10 @@ class ResultSet:
     def pop_buffered_row(self) -> tuple[Any, ...] | None:
         """Return the next row if it is already buffered, else None."""
         return self._buffer.popleft() if self._buffer else None
+
+    def pop_buffered_rows(self, count: int) -> list[tuple[Any, ...]]:
+        """Return at most ``count`` of the rows that are already buffered."""
+        return list(starmap(self._buffer.popleft, repeat((), min(count, len(self._buffer)))))
 
     def pop_all_if_complete(self) -> list[tuple[Any, ...]] | None:
         """Return all remaining rows if the stream has ended successfully, else None."""

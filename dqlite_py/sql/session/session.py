@@ -380,8 +380,7 @@ class Session:
     ) -> None:
         def record() -> int:
             done = self._transaction.results if isinstance(self._transaction, ClientTransaction) else ()
-            for analysis, result in zip(analyses, done, strict=False):
-                self.session_state.record_result(analysis.verb, result)
+            self.session_state.record_results(analyses, done)
             results.extend(done)
             return len(done)
 
@@ -517,11 +516,12 @@ class Session:
             callbacks = None
         response = await self._writer.commit_statements(statements, callbacks, each=each)
         self.committed_version, failures = response.version, _failures(response) if each else {}
-        for position, (analysis, result) in enumerate(zip(analyses, response.results, strict=True)):
-            if position in failures:
-                self.session_state.record_failure(analysis.verb, failures[position])
-            else:
-                self.session_state.record_result(analysis.verb, result)
+        start = 0
+        for position, failure in failures.items():
+            self.session_state.record_results(analyses[start:position], response.results[start:position])
+            self.session_state.record_failure(analyses[position].verb, failure)
+            start = position + 1
+        self.session_state.record_results(analyses[start:], response.results[start:])
         return response
 
     async def _commit_alone(self, analysis: Analysis, chunks: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
@@ -753,7 +753,7 @@ class Session:
                 self._is_early &= stays_early or not has_compiled
                 raise
             self._is_early &= stays_early
-            self.session_state.record_result(analysis.verb, result)
+            self.session_state.record_results((analysis,), (result,))
             if len(chunks) == 1:
                 return result
             if not total.columns:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections.abc import Iterable
 from functools import cache
 from sqlite3 import SQLITE_INTERRUPT, SQLITE_NOMEM, SQLITE_READONLY, SQLITE_TOOBIG
 
@@ -205,14 +206,20 @@ class SessionState:
             self.state.total_changes -= result.rows_affected
             self._update_counters()
 
-    def record_result(self, verb: str, result: sql_pb2.Result) -> None:
-        """Update changes(), total_changes() and last_insert_rowid() from a statement's result."""
-        if verb in DML_VERBS or result.total_changes:  # creating a virtual table inserts rows
-            state = self.state
-            state.total_changes += max(result.total_changes, result.rows_affected)
-            state.last_insert_rowid = result.last_insert_rowid
-            if verb in DML_VERBS or result.HasField("changes"):
-                state.changes = last_change_count(result)
+    def record_results(self, analyses: Iterable[Analysis], results: Iterable[sql_pb2.Result]) -> None:
+        """Update changes(), total_changes() and last_insert_rowid() from the results of the first statements."""
+        state, added, last, last_counted = self.state, 0, None, None
+        for analysis, result in zip(analyses, results, strict=False):
+            is_dml = analysis.verb in DML_VERBS
+            if (total := result.total_changes) or is_dml:  # creating a virtual table inserts rows
+                added, last = added + max(total, result.rows_affected), result
+                if is_dml or result.HasField("changes"):
+                    last_counted = result
+        if last is not None:
+            state.total_changes += added
+            state.last_insert_rowid = last.last_insert_rowid
+            if last_counted is not None:
+                state.changes = last_change_count(last_counted)
             self._update_counters()
 
     def snapshot(self) -> bytes:

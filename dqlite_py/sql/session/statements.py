@@ -53,16 +53,20 @@ class ChunkEncoder:
     def __init__(self, analysis: Analysis) -> None:
         self._analysis = analysis
         self._full: list[sql_pb2.Statement] = []
-        self._last, self._size_bytes = encode_statement(analysis), 0
+        self._begin_chunk()
+
+    def _begin_chunk(self) -> None:
+        self._last, self._size_bytes = encode_statement(self._analysis), 0
+        self._sets = self._last.parameters
 
     @property
     def has_sets(self) -> bool:
         """Whether a set was added since the last ``take``."""
-        return bool(self._last.parameters)
+        return bool(self._sets)
 
     def add(self, values: ParameterValues) -> None:
         """Encode one parameter set. If that fails, the earlier sets remain."""
-        sets = self._last.parameters
+        sets = self._sets
         parameters = sets.add()
         try:
             encode_parameters_into(parameters, values, self._analysis.parameter_keys)
@@ -73,11 +77,13 @@ class ChunkEncoder:
         self._size_bytes += own_bytes
         if self._size_bytes > MAX_REQUEST_BYTES and len(sets) > 1:
             self._full.append(self._last)
-            self._last, self._size_bytes = sql_pb2.Statement(sql=self._analysis.sql, parameters=[parameters]), own_bytes
+            self._begin_chunk()
+            self._sets.append(parameters)
+            self._size_bytes = own_bytes
             del sets[-1]
 
     def take(self) -> list[sql_pb2.Statement]:
         """Remove and return the chunks of all sets that were added so far."""
-        chunks = [*self._full, self._last] if self._last.parameters else []
-        self._full, self._last, self._size_bytes = [], encode_statement(self._analysis), 0
+        chunks, self._full = [*self._full, self._last] if self._sets else [], []
+        self._begin_chunk()
         return chunks

@@ -66,7 +66,8 @@ ROWID = TypeObject("INTEGER")
 # The registries of sqlite3.register_adapter() and register_converter().
 ADAPTERS: dict[Any, Callable[[Any], Any]] = getattr(sqlite3, "adapters", {})
 CONVERTERS: dict[str, Callable[[bytes], Any]] = getattr(sqlite3, "converters", {})
-_PLAIN = frozenset((int, float, str, bytes, bytearray, memoryview, type(None)))
+_FIELDS = {int: "integer", float: "real", str: "text", bytes: "blob", type(None): ""}  # of a Value, by exact type
+_SQL_VALUE_ADAPTER_KEYS = frozenset((kind, sqlite3.PrepareProtocol) for kind in _FIELDS)
 SEQUENCE_TYPES = (tuple, list)
 _NAMED_TYPE = re.compile(r"(.*?)\s?\[([^\]]+)\]")
 
@@ -83,6 +84,11 @@ class UnadaptedValue(NamedTuple):
 def has_adapter(kind: type) -> bool:
     """Return whether ``sqlite3.register_adapter`` has been called for exactly this type."""
     return (kind, sqlite3.PrepareProtocol) in ADAPTERS
+
+
+def has_adapter_for_sql_values() -> bool:
+    """Return whether an adapter is registered for one of the five types that SQLite stores."""
+    return not ADAPTERS.keys().isdisjoint(_SQL_VALUE_ADAPTER_KEYS)
 
 
 def adapt(*arguments: Any) -> Any:
@@ -164,10 +170,9 @@ def encode_value_into(message: sql_pb2.Value, value: object) -> None:
 
     Dates and times become ISO 8601 text, as in sqlite3.
 
-    Encoding in place avoids copies that would take most of ``executemany``'s time. Raises DataError
-    if the value does not fit into SQLite, and ProgrammingError if its type is not supported.
+    Raises DataError if the value does not fit into SQLite, and ProgrammingError if its type is not supported.
     """
-    if type(value) not in _PLAIN or has_adapter(type(value)):
+    if type(value) not in _FIELDS or (type(value), sqlite3.PrepareProtocol) in ADAPTERS:
         value = apply_adapter(value)
     match value:
         case None:
@@ -225,23 +230,31 @@ def encode_parameters_into(
     Only ``names`` are taken from a mapping, because programs often pass all of ``vars(obj)`` or
     ``locals()``.
     """
-    if type(values) in SEQUENCE_TYPES:  # fast path: no protocol checks needed
-        for value in values:
-            encode_value_into(message.positional.add(), value)
-        return
-    if isinstance(values, Mapping):
-        for name in values if names is None else names:
-            try:
-                value = values[name]
-            except KeyError:
-                raise ProgrammingError(f"no value was supplied for the parameter :{name}") from None
-            encode_value_into(message.named[name], value)
-        return
     sequence: Any = values
-    if not (isinstance(sequence, Iterable) or hasattr(sequence, "__len__")):
-        raise ProgrammingError("parameters are of unsupported type")  # sqlite3's text
-    if not isinstance(sequence, Iterable):
-        sequence = [sequence[place] for place in range(len(sequence))]
-    positional = message.positional
+    if type(values) not in SEQUENCE_TYPES:
+        if isinstance(values, Mapping):
+            _encode_named(message, values, values if names is None else names)
+            return
+        if not (isinstance(sequence, Iterable) or hasattr(sequence, "__len__")):
+            raise ProgrammingError("parameters are of unsupported type")  # sqlite3's text
+        if not isinstance(sequence, Iterable):
+            sequence = [sequence[place] for place in range(len(sequence))]
+    add, protocol = message.positional.add, sqlite3.PrepareProtocol
     for value in sequence:
-        encode_value_into(positional.add(), value)
+        encoded, field = add(), _FIELDS.get(type(value))
+        if field is None or (type(value), protocol) in ADAPTERS:
+            encode_value_into(encoded, value)
+        elif field:
+            try:
+                setattr(encoded, field, value)
+            except ValueError:
+                encode_value_into(encoded, value)  # raises sqlite3's error
+
+
+def _encode_named(message: sql_pb2.Parameters, values: Mapping[str, Any], names: Iterable[str]) -> None:
+    for name in names:
+        try:
+            value = values[name]
+        except KeyError:
+            raise ProgrammingError(f"no value was supplied for the parameter :{name}") from None
+        encode_value_into(message.named[name], value)
