@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, repeat, starmap
 from typing import Any, Final
 
 import orjson
@@ -22,8 +22,8 @@ from dqlite_py.lib import sqltext
 from dqlite_py.lib.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.server.api.sql_http.long_values import encode_in_parts
+from dqlite_py.sql.session.values import INTEGER_MAX, INTEGER_MIN
 
-INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 NO_STATEMENTS_MESSAGE: Final = 'send a JSON array of statements: ["SELECT 1"], or [["SELECT ?", 1]] with values'
 INVALID_BLOB_MESSAGE: Final = (
     "an array parameter is a blob and must contain integers from 0 to 255; list other parameters "
@@ -109,25 +109,18 @@ def _fill_statement(statement: pb.Statement, item: Any, max_copied_bytes: int) -
     statement.sql = item[0]
     if len(item) == 1:
         return 0
-    positional: list[Any] = []
-    named: dict[str, Any] = {}
-    for value in item[1:]:
-        if isinstance(value, dict):
-            named.update((name.lstrip(":@$"), pair) for name, pair in value.items())
-        else:
-            positional.append(value)
-    copied_bytes = 0
-    if positional and named:
-        positional, named = _merge_parameters(item[0], positional, named), {}
-        copied_bytes = sum([len(value) for value in positional if isinstance(value, str | list)])
-        if copied_bytes > max_copied_bytes:
-            raise _invalid_argument(COPIED_PARAMETERS_MESSAGE)
-    parameters = statement.parameters.add()
-    for name, value in named.items():
-        _set_value(parameters.named[name], value)
-    add = parameters.positional.add
-    for value in positional:
-        _set_value(add(), value)
+    positional, copied_bytes, parameters = item[1:], 0, statement.parameters.add()
+    if dict in map(type, positional):
+        named = {name.lstrip(":@$"): value for one in positional if type(one) is dict for name, value in one.items()}
+        positional = [value for value in positional if type(value) is not dict]
+        if not positional:
+            _set_values(map(parameters.named.__getitem__, named), named.values())
+        elif named:
+            positional = _merge_parameters(item[0], positional, named)
+            copied_bytes = sum([len(value) for value in positional if isinstance(value, str | list)])
+            if copied_bytes > max_copied_bytes:
+                raise _invalid_argument(COPIED_PARAMETERS_MESSAGE)
+    _set_values(starmap(parameters.positional.add, repeat(())), positional)
     return copied_bytes
 
 
@@ -148,26 +141,27 @@ def _merge_parameters(sql: str, positional: list[Any], named: Mapping[str, Any])
     return [by_position[at] if at in by_position else next(remaining) for at in range(count)]
 
 
-def _set_value(message: pb.Value, value: Any) -> None:
-    if isinstance(value, str):
-        blob = _HEX_BLOB.fullmatch(value) if "'" in value else None
-        if blob is None or len(blob[1]) % 2:
-            message.text = value
-        else:
-            message.blob = bytes.fromhex(blob[1])
-    elif value is None:
-        return
-    elif isinstance(value, int) and value in INT64_RANGE:
-        message.integer = int(value)  # also converts true and false
-    elif isinstance(value, int | float):
-        message.real = _real(value)
-    elif isinstance(value, list):
-        try:
-            message.blob = bytes(value)
-        except (TypeError, ValueError):
-            raise _invalid_argument(INVALID_BLOB_MESSAGE) from None
-    else:
-        raise _invalid_argument("a parameter must be null, a number, a string, true, false or an array of bytes")
+def _set_values(messages: Iterable[pb.Value], values: Iterable[Any]) -> None:
+    """Store each of the JSON ``values`` in the next of the ``messages``."""
+    for value, message in zip(values, messages, strict=False):
+        kind = type(value)
+        if kind is str:
+            blob = _HEX_BLOB.fullmatch(value) if "'" in value else None
+            if blob is None or len(blob[1]) % 2:
+                message.text = value
+            else:
+                message.blob = bytes.fromhex(blob[1])
+        elif kind is bool or (kind is int and INTEGER_MIN <= value <= INTEGER_MAX):
+            message.integer = int(value)
+        elif kind is float or kind is int:
+            message.real = _real(value)
+        elif kind is list:
+            try:
+                message.blob = bytes(value)
+            except (TypeError, ValueError):
+                raise _invalid_argument(INVALID_BLOB_MESSAGE) from None
+        elif value is not None:
+            raise _invalid_argument("a parameter must be null, a number, a string, true, false or an array of bytes")
 
 
 def _real(value: float) -> float:

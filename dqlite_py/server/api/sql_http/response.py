@@ -164,6 +164,17 @@ class ResultsWriter:
         elif self._count % RESULTS_PER_TIME_SLICE == 0:
             await asyncio.sleep(0)
 
+    async def add_counters(self, results: Iterator[pb.Result], fields: Mapping[str, Any]) -> None:
+        """Add the results of statements without rows, each with further ``fields``."""
+        depth = RowsWriter.RESULT_DEPTH
+        while part := [{**counter_fields(result), **fields} for result in islice(results, RESULTS_PER_TIME_SLICE)]:
+            items = self._writer.encode_value(part, depth - 1)[1:-1].strip()
+            self._response.buffer(self._begin_result().encode())
+            self._count += len(part) - 1
+            await self._response.write(items.encode())
+            if len(part) == RESULTS_PER_TIME_SLICE:
+                await asyncio.sleep(0)
+
     async def add_error(self, error: pb.StatementError, fields: Mapping[str, Any] | None = None) -> None:
         """Add the result of a statement that SQLite rejected."""
         self.has_error = True
@@ -253,6 +264,15 @@ class ResultsWriter:
 
     def _head(self) -> str:
         return f'{{{self._writer.line_break(1)}"results"{self._writer.colon}['
+
+
+def counter_fields(result: pb.Result) -> dict[str, Any]:
+    """Return the JSON fields of a result without rows. As in rqlite, a counter of 0 is omitted."""
+    rowid, rows = result.last_insert_rowid, result.rows_affected
+    fields = {"last_insert_id": rowid} if rowid else {}
+    if rows:
+        fields["rows_affected"] = rows
+    return fields
 
 
 def unpack_items(packed: bytes) -> Iterator[Any]:

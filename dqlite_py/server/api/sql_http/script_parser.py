@@ -7,7 +7,8 @@ statements, called steps here. The string's result is that of its last step, or 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import groupby, islice
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from dqlite_py.lib import sqltext
@@ -64,8 +65,7 @@ def needs_script_runner(strings: Sequence[pb.Statement], *, is_atomic: bool = Fa
     That is the case if one of its SQL strings holds transaction control or several statements. If the
     request ``is_atomic``, it is also the case if a pragma may change the connection between statements.
     """
-    for string in strings:
-        sql = string.sql
+    for sql, _ in groupby(map(attrgetter("sql"), strings)):
         analysis = analyze(sql)
         if analysis.first_word == "END" or analysis.first_word in CONTROL_VERBS:
             return True

@@ -6,9 +6,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from itertools import groupby
+from typing import Any, Final, cast
+
+import orjson
 
 from dqlite_py.errors import DatabaseExists, DatabaseNotFound
 from dqlite_py.lib import sqltext
@@ -21,7 +24,7 @@ from dqlite_py.server.api.sql_http.connection import Outcome, RequestConnection
 from dqlite_py.server.api.sql_http.error_messages import failure_reason
 from dqlite_py.server.api.sql_http.json_codec import RowsWriter
 from dqlite_py.server.api.sql_http.options import UrlOptions
-from dqlite_py.server.api.sql_http.response import BufferedResponse, ResultsWriter, unpack_items
+from dqlite_py.server.api.sql_http.response import BufferedResponse, ResultsWriter, counter_fields, unpack_items
 from dqlite_py.server.api.transport import InProcessRpcCaller
 from dqlite_py.sql.engine.dry_run import dry_run_on_empty_database
 from dqlite_py.sql.service import values
@@ -72,13 +75,8 @@ async def execute_single_write(
         outcome = refused
     else:
         results = outcome.results
-        # Each protobuf field access creates an object.
         if len(results) == 1 and not (result := results[0]).columns:
-            rowid, rows = result.last_insert_rowid, result.rows_affected
-            changed = f'"last_insert_id":{rowid}' if rowid else ""
-            if rows:
-                changed += f'{"," if rowid else ""}"rows_affected":{rows}'
-            await answer.send_whole_json_body(b'{"results":[{%b}]}\n' % changed.encode())
+            await answer.send_whole_json_body(b'{"results":[%b]}\n' % orjson.dumps(counter_fields(result)))
             return None
     return replay_first_call(outcome, run)
 
@@ -207,12 +205,16 @@ class HttpStatementRunner:
 
     async def _add_outcomes(self, outcomes: Sequence[Outcome], started_s: float) -> None:
         timing = self._results.timing_fields(started_s)
-        for outcome in outcomes:
-            await self.add_outcome(outcome, timing)
+        for has_only_counters, series in groupby(outcomes, _has_only_counters):
+            if has_only_counters:
+                await self._results.add_counters(cast("Iterator[pb.Result]", series), timing)
+            else:
+                for outcome in series:
+                    await self.add_outcome(outcome, timing)
 
     async def _add_write_result(self, result: pb.Result, timing: Mapping[str, float]) -> None:
         """Add the result of a statement that ran on the leader to the response."""
-        if result.columns or result.packed_rows:
+        if result.columns:
             writer = self._results.begin_rows(result.columns)
             for packed in result.packed_rows:
                 await self._results.write_rows(writer, unpack_items(packed), len(packed))
@@ -220,12 +222,7 @@ class HttpStatementRunner:
                 await self._results.write_rows(writer, map(decode_row, result.rows), result.ByteSize())
             await self._results.end_rows(writer, timing)
         else:
-            fields: dict[str, Any] = {}
-            if result.last_insert_rowid:
-                fields["last_insert_id"] = result.last_insert_rowid
-            if result.rows_affected:
-                fields["rows_affected"] = result.rows_affected
-            await self._results.add_result({**fields, **timing})
+            await self._results.add_result({**counter_fields(result), **timing})
 
     async def run_reads_and_writes_atomically(self, statements: Sequence[pb.Statement]) -> None:
         """Run a mix of reads and writes in one transaction."""
@@ -343,6 +340,10 @@ class HttpStatementRunner:
         writer = self._results.begin_rows(response.columns)
         await self._results.write_rows(writer, unpack_items(packed), len(packed))
         await self._results.end_rows(writer, timing)
+
+
+def _has_only_counters(outcome: Outcome) -> bool:
+    return isinstance(outcome, pb.Result) and not outcome.columns
 
 
 async def _call_creating_database(
