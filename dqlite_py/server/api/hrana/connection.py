@@ -19,14 +19,14 @@ from dqlite_py.sql.service.admission import ResultMemory
 from dqlite_py.sql.session import admin, exceptions, statements
 from dqlite_py.sql.session.failover import FailoverClient
 from dqlite_py.sql.session.idempotency_keys import IdempotencyKeyGenerator
-from dqlite_py.sql.session.rows import ResultSet, to_result_set
+from dqlite_py.sql.session.rows import ResultSet
 from dqlite_py.sql.session.session import Policy, Session
 from dqlite_py.sql.session.session_state import CONNECTION_PRAGMAS, QUERY_ONLY, SessionState
 from dqlite_py.sql.session.settings import Settings
 from dqlite_py.sql.session.statements import MAX_REQUEST_BYTES
 from dqlite_py.sql.session.states import State
 from dqlite_py.sql.session.transaction import MAX_REPLAY_BYTES
-from dqlite_py.sql.session.values import UnadaptedValue, encode_parameters_into, has_adapter
+from dqlite_py.sql.session.values import UnadaptedValue, encode_parameters_into, has_adapter_for_sql_values
 
 # How long a statement waits for a leader or for another writer. It exceeds the default of
 # --sql-idle-timeout, so that a writer outlasts an abandoned transaction.
@@ -46,7 +46,6 @@ _BEGIN_READONLY: Final = frozenset(
 )
 _ENDING_VERBS: Final = frozenset(("COMMIT", "ROLLBACK"))
 _SHAREABLE_VERBS: Final = DML_VERBS | sqltext.READ_VERBS | {"CREATE", "ALTER"}  # DROP may need other settings
-_VALUE_TYPES: Final[tuple[type, ...]] = (int, float, str, bytes, type(None))
 
 
 class LimitExhausted(HranaError):
@@ -219,10 +218,10 @@ class HranaConnection:
         result.close()
         return result.description or ()
 
-    async def try_atomic_write(self, batch: Sequence[Statement]) -> list[tuple[ResultSet, int]] | None:
+    async def try_atomic_write(self, batch: Sequence[Statement]) -> Sequence[pb.Result] | None:
         """Run statements as one transaction in a single Execute call, which shares its log entry.
 
-        Return each result with its last rowid. Return None if the statements have had no effect and
+        Return their results, or None if the statements have had no effect and
         must run one by one, which is also how the results before a failed statement are found.
         They have had no effect after LimitExhausted either.
         """
@@ -250,10 +249,7 @@ class HranaConnection:
         for sql in texts:
             if sql.verb == "SELECT":
                 self._record_query_of_defaults(sql)
-        pairs = zip(texts, responses, strict=True)
-        return [
-            (to_result_set(response, sql.verb, is_lazy=True), response.last_insert_rowid) for sql, response in pairs
-        ]
+        return responses
 
     def abandon(self) -> None:
         """Roll back the open transaction and release the stream's memory, without waiting."""
@@ -273,18 +269,18 @@ def control_verb(sql: Sql | int, stored: Mapping[int, Sql]) -> str:
 
 def _can_share_request(texts: Sequence[Sql]) -> bool:
     """Return whether one Execute call can run these statements, and whether any of them writes."""
-    verbs = {sql.verb for sql in texts}
-    is_small = sum(len(sql.text) for sql in texts) <= MAX_REQUEST_BYTES
-    is_simple = verbs <= _SHAREABLE_VERBS and not any(sql.is_too_complex for sql in texts)
+    distinct = set(texts)
+    verbs = {sql.verb for sql in distinct}
+    is_small = sum([len(sql.text) for sql in texts]) <= MAX_REQUEST_BYTES
+    is_simple = verbs <= _SHAREABLE_VERBS and not any(sql.is_too_complex for sql in distinct)
     return is_small and is_simple and not verbs <= sqltext.READ_VERBS
 
 
-async def _encode_statements(texts: Sequence[Sql], batch: Sequence[Statement]) -> list[pb.Statement]:
+async def _encode_statements(texts: Sequence[Sql], batch: Sequence[Statement]) -> Sequence[pb.Statement]:
     """Bind the arguments of a batch, and let other tasks run meanwhile. Raises HranaError."""
-    messages, chars = [], 0
+    messages, chars = pb.ExecuteRequest().statements, 0  # a standalone message takes far more time and memory
     for sql, statement in zip(texts, batch, strict=True):
-        messages.append(pb.Statement(sql=sql.text))
-        encode_parameters_into(messages[-1].parameters.add(), _bind(sql, statement))
+        encode_parameters_into(messages.add(sql=sql.text).parameters.add(), _bind(sql, statement))
         chars += len(sql.text)
         if chars >= BOUND_CHARS_PER_TIME_SLICE:
             chars = 0
@@ -317,4 +313,4 @@ def _bind(sql: Sql, statement: Statement) -> Sequence[object]:
                 raise HranaError("ARGS_INVALID", f"no value was supplied for the parameter {name or index + 1}")
         values += statement.args[len(values) :]  # the server refuses these
     # A program that embeds this member may have registered adapters for its own values.
-    return list(map(UnadaptedValue, values)) if any(map(has_adapter, _VALUE_TYPES)) else values
+    return list(map(UnadaptedValue, values)) if has_adapter_for_sql_values() else values

@@ -6,21 +6,24 @@ import asyncio
 import binascii
 import json
 import math
-from collections.abc import Awaitable, Callable, Sequence
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import closing
-from itertools import islice
+from itertools import chain, islice
 from json.encoder import encode_basestring
+from operator import length_hint
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.lib.http.web import BodyReadError
 from dqlite_py.lib.loop.executor import BoundedExecutor
-from dqlite_py.lib.sqltext import CONTROL_VERBS, MAX_CACHED_SQL_CHARS, READ_VERBS, analyze, split_statements
+from dqlite_py.lib.sqltext import CONTROL_VERBS, DML_VERBS, MAX_CACHED_SQL_CHARS, READ_VERBS, analyze, split_statements
+from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.server.api.hrana.connection import HranaConnection, LimitExhausted, control_verb
 from dqlite_py.server.api.hrana.failures import HranaError, from_driver_error
 from dqlite_py.server.api.hrana.requests import Condition, Request, Sql, Statement, Step
 from dqlite_py.server.api.sql_http.long_values import SLICE_CHARS, encode_in_parts, encode_string_in_parts
 from dqlite_py.sql.session import exceptions
-from dqlite_py.sql.session.rows import ResultSet
+from dqlite_py.sql.session.rows import NO_ROWS, ResultSet, to_result_set
 
 FLUSH_THRESHOLD_CHARS: Final = 128 << 10  # a shorter response is sent in one write
 VALUES_PER_TIME_SLICE: Final = 2000
@@ -28,8 +31,10 @@ STEP_WORK: Final = 10  # a request or step takes as long as this many values
 MAX_DETAILED_ERRORS: Final = 100  # per batch; further messages are shortened, because all are retained
 STATEMENTS_PER_SPLIT: Final = 500
 _NOT_AUTOCOMMIT: Final = Condition("not", -1, (Condition("is_autocommit"),))
-_SIZED_TYPES: Final = (str, bytes)
-_STATISTICS: Final = '"rows_read":0,"rows_written":0,"query_duration_ms":0'
+_WITHOUT_ROWID: Final = READ_VERBS | CONTROL_VERBS
+_NO_COLUMNS: Final = '[],"rows":['
+_INTEGER_FORMAT: Final = '{"type":"integer","value":"%d"}'
+_TEXT_FORMAT: Final = '{"type":"text","value":%s}'
 
 # Receives a chunk of the response, and whether it is the last.
 SendChunk = Callable[[bytes, bool], Awaitable[None]]
@@ -77,13 +82,11 @@ class _Executed(NamedTuple):
     """A statement that has run. Its rows may still be streaming."""
 
     rows: ResultSet
-    last_rowid: int | None  # None for a query
-    wants_rows: bool
-
-    def counters(self, *rowid_fields: str) -> str:
-        rowid = "null" if self.last_rowid is None else f'"{self.last_rowid}"'
-        fields = "".join([f',"{name}":{rowid}' for name in rowid_fields])
-        return f'"affected_row_count":{max(self.rows.rowcount, 0)}{fields}'
+    wants_rows: bool = False
+    last_rowid: str = "null"  # as JSON; null for a query
+    affected_rows: int = 0
+    written_rows: int = 0  # including those of triggers and foreign key actions
+    duration_s: float = 0.0  # until its first rows
 
 
 class _RowFormat(NamedTuple):
@@ -112,7 +115,7 @@ class _Batch:
         steps, connection = self._steps, self._connection
         if not _is_one_transaction(steps, connection):
             return
-        batch = [step.statement for step in steps[1:-2]]
+        batch, started_s = [step.statement for step in steps[1:-2]], time.perf_counter()
         try:
             results = await connection.try_atomic_write(batch)
         except LimitExhausted as error:
@@ -124,12 +127,12 @@ class _Batch:
             self._known = [error if number < failed_steps else None for number in range(len(steps))]
             return
         if results is not None:
-            control = _Executed(ResultSet(), None, False)
+            share_s = (time.perf_counter() - started_s) / len(batch)  # the leader does not time each statement
             executed = [
-                _Executed(rows, _rowid_for(connection.resolve(statement.sql), rowid), statement.wants_rows)
-                for statement, (rows, rowid) in zip(batch, results, strict=True)
+                _from_result(connection.resolve(statement.sql).verb, statement, result, share_s)
+                for statement, result in zip(batch, results, strict=True)
             ]
-            self._known = [control, *executed, control, None]
+            self._known = [_Executed(NO_ROWS), *executed, _Executed(NO_ROWS), None]
 
     async def run_next(self, output: Output) -> _Executed | None:
         """Run the next step, or return None if it is skipped. The caller appends its outcome."""
@@ -173,39 +176,51 @@ def _is_one_transaction(steps: Sequence[Step], connection: HranaConnection) -> b
     )
 
 
-def _rowid_for(sql: Sql, last_rowid: int) -> int | None:
-    return None if sql.verb in READ_VERBS or sql.verb in CONTROL_VERBS else last_rowid
+def _rowid_for(verb: str, last_rowid: int) -> str:
+    return "null" if verb in _WITHOUT_ROWID else f'"{last_rowid}"'
+
+
+def _from_result(verb: str, statement: Statement, result: pb.Result, duration_s: float) -> _Executed:
+    rows = to_result_set(result, verb, is_lazy=True) if result.columns else NO_ROWS
+    rowid, affected = _rowid_for(verb, result.last_insert_rowid), result.rows_affected if verb in DML_VERBS else 0
+    return _Executed(rows, statement.wants_rows, rowid, affected, result.total_changes, duration_s)
 
 
 async def _execute(connection: HranaConnection, statement: Statement, output: Output) -> _Executed:
-    sql = connection.resolve(statement.sql)
+    sql, state = connection.resolve(statement.sql), connection.session.session_state.state
     await output.pause(len(sql.text))  # some statements never wait for a server
+    total_before, started_s = state.total_changes, time.perf_counter()
     rows = await connection.run(statement)
-    return _Executed(
-        rows, _rowid_for(sql, connection.session.session_state.state.last_insert_rowid), statement.wants_rows
-    )
+    duration_s, written = time.perf_counter() - started_s, max(0, state.total_changes - total_before)
+    rowid = _rowid_for(sql.verb, state.last_insert_rowid)
+    return _Executed(rows, statement.wants_rows, rowid, max(0, rows.rowcount), written, duration_s)
 
 
 async def _write_rows(
     executed: _Executed, output: Output, row_format: _RowFormat, before: str = "", after: str = ""
-) -> None:
-    """Write all rows and close the result. If ``before`` is given, first write it, the columns, and ``after``."""
+) -> float:
+    """Write all rows, close the result, and return the seconds spent waiting for rows.
+
+    If ``before`` is given, first write it, the columns, and ``after``.
+    """
     with closing(executed.rows) as result:
         if before:
             output.add(before)
             await output.add_columns(result.description)
             output.add(after)
         if result.description is None:
-            return
-        slice_rows, separator = max(1, VALUES_PER_TIME_SLICE // len(result.description)), ""
+            return 0.0
+        slice_rows, separator, waited_s = max(1, VALUES_PER_TIME_SLICE // len(result.description)), "", 0.0
         while True:
+            started_s = time.perf_counter()
             try:
                 await result.prefetch(1)  # one chunk at a time, whatever the size of the rows
             except exceptions.Error as error:
                 raise from_driver_error(error, "") from None
-            rows = list(islice(iter(result.pop_buffered_row, None), slice_rows))
+            waited_s += time.perf_counter() - started_s
+            rows = result.pop_buffered_rows(slice_rows)
             if not rows:
-                return
+                return waited_s
             if executed.wants_rows:
                 output.add(separator)
                 await _write_slice(rows, output, row_format)
@@ -215,22 +230,41 @@ async def _write_rows(
 
 
 async def _write_slice(rows: list[tuple[Any, ...]], output: Output, row_format: _RowFormat) -> None:
-    """Write some rows. JSON can take six times the size of a text, so long values are sent in parts."""
-    between = row_format.closing + row_format.separator + row_format.opening
-    output.add(row_format.opening)
-    if sum([len(value) for row in rows for value in row if type(value) in _SIZED_TYPES]) <= SLICE_CHARS:
-        output.add(between.join([",".join(map(_encode_value, row)) for row in rows]))
+    """Write some rows. JSON can take six times the size of a text, so much text is sent in parts."""
+    size = sum(map(length_hint, chain.from_iterable(rows)))  # a number or NULL counts as 0
+    if size <= SLICE_CHARS:
+        formats, columns = zip(*map(_prepare_column, zip(*rows, strict=True)), strict=True)
+        template = row_format.opening + ",".join(formats) + row_format.closing
+        output.add(row_format.separator.join(map(template.__mod__, zip(*columns, strict=True))))
+    elif len(rows) > 1:
+        count = max(1, len(rows) * SLICE_CHARS * 3 // (4 * size))  # leaves room for rows of unequal size
+        for start in range(0, len(rows), count):
+            output.add(row_format.separator if start else "")
+            await _write_slice(rows[start : start + count], output, row_format)
+            await output.pause(0)
     else:
-        for number, row in enumerate(rows):
-            output.add(between if number else "")
-            for column, value in enumerate(row):
-                output.add("," if column else "")
-                if type(value) in _SIZED_TYPES and len(value) > SLICE_CHARS:
-                    await _write_long_value(value, output)
-                else:
-                    output.add(_encode_value(value))
-                    await output.pause(1)
-    output.add(row_format.closing)
+        output.add(row_format.opening)
+        for column, value in enumerate(rows[0]):
+            output.add("," if column else "")
+            if length_hint(value) > SLICE_CHARS:
+                await _write_long_value(value, output)
+            else:
+                output.add(_encode_value(value))
+                await output.pause(1)
+        output.add(row_format.closing)
+
+
+def _prepare_column(values: Sequence[Any]) -> tuple[str, Iterable[Any]]:
+    """Return a format for the JSON of a column's values, and its argument for each.
+
+    Integers and texts need no Python call for each value, unless the column also has other types.
+    """
+    kinds = set(map(type, values))
+    if kinds == {int}:
+        return _INTEGER_FORMAT, values
+    if kinds == {str}:
+        return _TEXT_FORMAT, map(encode_basestring, values)
+    return "%s", map(_encode_value, values)
 
 
 async def _write_long_value(value: str | bytes, output: Output) -> None:
@@ -248,9 +282,9 @@ def _encode_blob(data: bytes) -> str:
 def _encode_value(value: Any) -> str:
     kind = type(value)
     if kind is int:
-        return f'{{"type":"integer","value":"{value}"}}'
+        return _INTEGER_FORMAT % value
     if kind is str:
-        return f'{{"type":"text","value":{encode_basestring(value)}}}'
+        return _TEXT_FORMAT % encode_basestring(value)
     if kind is float:
         number = repr(value).replace("inf", "1e999") if math.isinf(value) else repr(value)
         return f'{{"type":"float","value":{number}}}'
@@ -265,15 +299,21 @@ async def _write_result(executed: _Executed, output: Output, prefix: str) -> Non
     If a query fails after some of its rows were sent, a pipeline has no way to report that. This
     function then raises BodyReadError, which aborts the response.
     """
-    mark = output.flush_count, len(output.parts)
+    rows, _, rowid, affected, written, duration_s = executed
+    mark, head = (output.flush_count, len(output.parts)), f'{prefix}{{"cols":'
     try:
-        await _write_rows(executed, output, _ARRAY_ROWS, f'{prefix}{{"cols":', ',"rows":[')
+        if rows.description is not None:
+            duration_s += await _write_rows(executed, output, _ARRAY_ROWS, head, ',"rows":[')
     except HranaError as error:
         if output.flush_count != mark[0]:
             raise BodyReadError(500, error.message) from None
         del output.parts[mark[1] :]
         raise
-    output.add(f"],{executed.counters('last_insert_rowid')},{_STATISTICS}}}")
+    # SQLite does not count the rows that it visits, so rows_read is omitted.
+    output.add(
+        f'{head + _NO_COLUMNS if rows.description is None else ""}],"affected_row_count":{affected},'
+        f'"last_insert_rowid":{rowid},"rows_written":{written},"query_duration_ms":{1000 * duration_s:.4f}}}'
+    )
 
 
 async def run_pipeline(
@@ -329,7 +369,8 @@ async def _write_batch(connection: HranaConnection, steps: Sequence[Step], outpu
     output.add('],"step_errors":[')
     for number, text in enumerate(errors):
         output.add(f",{text}" if number else text)
-        await output.pause(1)
+        if text != "null" or not number % STEP_WORK:
+            await output.pause(STEP_WORK)
     output.add("]}")
 
 
@@ -398,8 +439,11 @@ async def run_cursor(
                     release()
                 begin = f'{{"type":"step_begin","step":{number},"cols":'
                 await _write_rows(executed, output, _CURSOR_ROWS, begin, "}\n")
-                # The second spelling is that of Rust's client.
-                output.add(f'{{"type":"step_end",{executed.counters("last_insert_rowid", "last_inserted_rowid")}}}\n')
+                rowid = executed.last_rowid  # its second spelling is that of Rust's client
+                output.add(
+                    f'{{"type":"step_end","affected_row_count":{executed.affected_rows},'
+                    f'"last_insert_rowid":{rowid},"last_inserted_rowid":{rowid}}}\n'
+                )
                 outcome = True
         except HranaError as error:
             output.add(f'{{"type":"step_error","step":{number},"error":{error.to_json()}}}\n')

@@ -10,7 +10,10 @@ import binascii
 import json
 import re
 import time
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeVar
+
+import orjson
 
 from dqlite_py.lib import sqltext
 from dqlite_py.server.api.hrana.failures import HranaError
@@ -103,11 +106,13 @@ def decode_body(data: bytes, is_cursor: bool) -> Body:
 def decode_single_request(data: bytes, kind: str) -> Body:
     """Decode a request of Hrana 1, whose path names its ``kind``. Raises HranaError, and nothing else."""
     body = _parse_json(data)
-    steps = (Step(_statement(body)),) if kind == "execute" else _steps(body)
+    steps = (Step(_statement(body, {})),) if kind == "execute" else _steps(body)
     return Body(None, [Request(kind, steps), Request("close")])
 
 
 def _parse_json(data: bytes) -> Any:
+    with suppress(ValueError):  # orjson rejects 1e999, which is infinity to SQLite
+        return orjson.loads(data)
     try:
         return json.loads(data.decode(), parse_constant=_refuse_constant)
     except (ValueError, RecursionError) as error:
@@ -123,23 +128,20 @@ def _malformed(reason: str) -> HranaError:
 
 
 def _optional(message: Any, name: str, kind: type[T]) -> T | None:
+    return None if type(message) is dict and message.get(name) is None else _required(message, name, kind)
+
+
+def _required(message: Any, name: str, kind: type[T]) -> T:
     if type(message) is not dict:
         raise _malformed(f"expected an object with the field {name}")
-    value: Any = message.get(name)
-    if value is not None and type(value) is not kind:
-        raise _malformed(f"the field {name} must be {_TYPE_NAMES[kind]}")
-    if isinstance(value, str) and not value.isascii():
+    value: T = message.get(name)  # type: ignore[assignment]
+    if type(value) is not kind:
+        raise _malformed(f"the field {name} " + ("is missing" if value is None else f"must be {_TYPE_NAMES[kind]}"))
+    if type(value) is str and not value.isascii():
         try:
             value.encode()
         except UnicodeError:
             raise _malformed(f"the field {name} contains a lone surrogate") from None
-    return cast("T | None", value)
-
-
-def _required(message: Any, name: str, kind: type[T]) -> T:
-    value = _optional(message, name, kind)
-    if value is None:
-        raise _malformed(f"the field {name} is missing")
     return value
 
 
@@ -147,11 +149,11 @@ def _request(message: Any) -> Request:
     kind = _required(message, "type", str)
     match kind:
         case "execute":
-            return Request(kind, (Step(_statement(message)),))
+            return Request(kind, (Step(_statement(message, {})),))
         case "batch":
             return Request(kind, _steps(message))
         case "sequence" | "describe":
-            sql = _sql(message)
+            sql = _sql(message, {})
             return Request(kind, sql_id=sql) if isinstance(sql, int) else Request(kind, sql=sql)
         case "store_sql":
             return Request(kind, sql=Sql(_required(message, "sql", str)), sql_id=_sql_id(message))
@@ -169,26 +171,30 @@ def _sql_id(message: Any) -> int:
     return sql_id
 
 
-def _sql(message: Any) -> Sql | int:
+def _sql(message: Any, known: dict[str, Sql]) -> Sql | int:
+    """Decode the text of a statement, or its ID. ``known`` has the texts of the batch so far, which often repeat."""
     text = _optional(message, "sql", str)
     if (text is None) == (message.get("sql_id") is None):
         raise _malformed("exactly one of the fields sql and sql_id must be set")
-    return _sql_id(message) if text is None else Sql(text)
+    return _sql_id(message) if text is None else known.get(text) or known.setdefault(text, Sql(text))
 
 
-def _statement(parent: Any) -> Statement:
+def _statement(parent: Any, known: dict[str, Sql]) -> Statement:
     message = _required(parent, "stmt", dict)
-    args = [_value(arg) for arg in _optional(message, "args", list) or ()]
-    named = _optional(message, "named_args", list) or ()
-    named_args = {_required(arg, "name", str): _value(arg.get("value")) for arg in named}
-    return Statement(_sql(message), args, named_args, _optional(message, "want_rows", bool) is not False)
+    args = list(map(_value, _optional(message, "args", list) or ()))
+    named_args = {}
+    for arg in _optional(message, "named_args", list) or ():
+        name = _required(arg, "name", str)
+        named_args[name] = _value(arg.get("value"))
+    return Statement(_sql(message, known), args, named_args, _optional(message, "want_rows", bool) is not False)
 
 
 def _steps(parent: Any) -> tuple[Step, ...]:
     steps = []
+    known: dict[str, Sql] = {}
     for number, message in enumerate(_required(_required(parent, "batch", dict), "steps", list)):
-        condition = _optional(message, "condition", dict)
-        steps.append(Step(_statement(message), None if condition is None else _condition(condition, number, 0, [])))
+        statement, condition = _statement(message, known), message.get("condition")
+        steps.append(Step(statement, None if condition is None else _condition(condition, number, 0, [])))
     return tuple(steps)
 
 
@@ -213,8 +219,7 @@ def _condition(message: Any, own_step: int, depth: int, terms: list[str]) -> Con
 
 
 def _value(message: Any) -> Value:
-    kind = _required(message, "type", str)
-    match kind:
+    match message.get("type") if type(message) is dict else None:
         case "text":
             return _required(message, "value", str)
         case "integer":
@@ -235,4 +240,4 @@ def _value(message: Any) -> Value:
                 return binascii.a2b_base64(encoded + "=" * (-len(encoded) % 4), strict_mode=True)
             except ValueError:
                 raise _malformed("the value of a blob must be in base64") from None
-    raise _malformed(f"unknown value type {kind!r:.40}")
+    raise _malformed(f"unknown value type {_required(message, 'type', str)!r:.40}")

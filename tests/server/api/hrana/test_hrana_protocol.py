@@ -235,3 +235,15 @@ def test_a_malformed_or_oversized_request_runs_nothing(follower, database, strea
     assert send_request(follower, path, {"requests": []}, origin="http://other.example").status == 403
     assert stream.error_code("PRAGMA a" + ", b" * 5000) == "SQLITE_TOOBIG"
     assert stream.rows(NAMES) == []
+
+
+def test_statistics_are_true_or_omitted(stream):
+    stream.rows(
+        "CREATE TRIGGER x AFTER INSERT ON t WHEN new.name = 'b' BEGIN UPDATE t SET id = id WHERE name = 'a'; END"
+    )
+    statements = [*(stmt(INSERT, (name,)) for name in "abc"), stmt(NAMES)]
+    together = stream.batch(transaction_steps(*statements))["step_results"][1:5]
+    stream.rows("DELETE FROM t")
+    for results in (together, [stream.request({"type": "execute", "stmt": one})["result"] for one in statements]):
+        assert [(one["affected_row_count"], one["rows_written"]) for one in results] == [(1, 1), (1, 2), (1, 1), (0, 0)]
+        assert all(one["query_duration_ms"] > 0 and "rows_read" not in one for one in results)
