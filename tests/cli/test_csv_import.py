@@ -14,7 +14,7 @@ from typing import Any
 import click
 import pytest
 
-from dqlite_py.cli.shell.csv_import import CsvFile, inspect_csv
+from dqlite_py.cli.shell.csv_import import BATCH_ROWS, CsvFile, inspect_csv
 
 
 def imported(content: str | bytes, declared: str = "", **options: Any) -> list[tuple[Any, ...]]:
@@ -227,3 +227,46 @@ def test_a_code_page_must_be_named(encoding, name):
     content = file_of([name]).encode(encoding)
     assert all(part in refusal(content) for part in ("line 2", "--encoding"))
     assert second_column(content, encoding=encoding) == [name]
+
+
+# --- titles above text ----------------------------------------------------------------------------
+PEOPLE = "name,town,born\nAnn,Oslo,{}\nBo,Rome,{}\nCy,Bern,{}\n"
+WORDS, DATES = PEOPLE.format("May", "June", "July"), PEOPLE.format("1990-05-01", "1991-06-02", "1992-07-03")
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        f"Staff,,\n{WORDS}",
+        f",Staff,\n{WORDS}",
+        f"Staff,,May\n{WORDS}",
+        f",Staff,May\n{WORDS}",
+        f"Staff,of,Acme\n,,\n{WORDS}",
+        f"Staff,of,Acme\n\n{WORDS}",
+        f"Staff,of,Acme\n{DATES}",
+        ",Staff\nname,town\nAnn,Oslo\n",
+    ],
+)
+def test_a_title_as_wide_as_the_header_is_named_in_a_file_of_text(content):
+    message = refusal(content)
+    assert all(part in message for part in ("title", "Staff", "line 1"))
+
+
+@pytest.mark.parametrize(
+    "content",
+    [WORDS, DATES, WORDS.replace("\n", "\r\r\n"), WORDS.replace("town", '"home\ntown"'), ",a,b\n0,x,y\n1,x,y\n2,x,z\n"],
+)
+def test_a_header_above_text_is_no_title(content):
+    assert len(imported(content)) == 3
+
+
+@pytest.mark.parametrize("usual", ["7", "2.5", "2.125", "word"])
+@pytest.mark.parametrize("odd", ["007", "2.50", "1" * 20, "0.1234567890123456789", "n/a", "3,5", "1.500"])
+def test_a_cell_counts_alike_in_the_first_and_in_a_later_batch(usual, odd):
+    def outcome(count):
+        try:
+            return second_column(file_of([usual] * count + [odd]), header=True)[-2:]
+        except click.ClickException as error:
+            return error.message.replace(f"line {count + 2}", "the last line")
+
+    assert outcome(3) == outcome(2 * BATCH_ROWS)

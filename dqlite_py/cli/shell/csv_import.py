@@ -11,22 +11,26 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain, islice, repeat
+from itertools import chain, islice, zip_longest
 from statistics import multimode
 from typing import BinaryIO, Final
 
 import click
 
-from dqlite_py.cli.shell.csv_numbers import Cell, ColumnNumbers, find_equal_numbers, form_of, to_number
+from dqlite_py.cli.shell.csv_numbers import Cell, ColumnNumbers, find_equal_numbers, form_of, to_numbers
 from dqlite_py.cli.shell.text_input import InvalidInput, read_file_lines
 from dqlite_py.lib.sqltext import quote_identifier
 
 SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
-SNIFFED_LINES: Final = 100  # to detect the separator
+SNIFFED_LINES: Final = 100  # to detect the separator and a title
+BATCH_ROWS: Final = 250  # whose cells are examined or converted one column at a time
 MAX_CELL_CHARACTERS: Final = 64 << 20  # a longer cell indicates an unclosed quote
 OFTEN_UNQUOTED: Final = "\t|"  # many programs write files with these separators without any quoting
 QUOTE_REMEDY: Final = "check for an unclosed quote. To keep a quote as text, double it and put its cell in quotes"
 HEADER_REMEDY: Final = "If this line is a title, delete it. If the file has no header row, pass --no-header"
+LINE_END: Final = re.compile(r"\r\n?|\n")
+DIGIT_OR_AT: Final = re.compile("[0-9@]")
+MIN_CODES: Final = 3  # fewer cells of one kind are no pattern
 # The declared types in which SQLite leaves text as it is. All others, even DATE, convert numbers.
 TEXT_AFFINITY: Final = re.compile(r"(?!.*INT)(?:.*(?:CHAR|CLOB|TEXT|BLOB)|\Z)", re.IGNORECASE)
 REAL_AFFINITY: Final = re.compile(r"(?!.*INT).*(?:REAL|FLOA|DOUB)", re.IGNORECASE)
@@ -35,6 +39,9 @@ NUMERIC_TYPE: Final = re.compile(r".*(?:(?<!PO)INT(?:EGER|\d*)\b|REAL|FLOA|DOUB|
 FORMULA_PATTERN: Final = r"(?=[=+@\t\r-])(?![-+][\d\s.,()/-]*\Z)(?!@[\w.]+\Z)"
 NEEDS_FORMULA_ESCAPE: Final = re.compile(f"'*{FORMULA_PATTERN}")
 HAS_FORMULA_ESCAPE: Final = re.compile(f"'+{FORMULA_PATTERN}")
+
+
+_Row = tuple[int, list[str]]  # the line number and the cells
 
 
 class _InvalidQuoting(InvalidInput):
@@ -64,7 +71,7 @@ class CsvFile:
     column_types: list[str] = field(default_factory=list)  # the table's, or else inferred
     notes: list[str] = field(default_factory=list)  # about anything unusual
 
-    def records(self) -> Iterator[tuple[int, list[str]]]:
+    def records(self) -> Iterator[_Row]:
         """Yield the line number and the cells of each row that is not blank, from the start. Raises InvalidInput."""
         csv.field_size_limit(MAX_CELL_CHARACTERS)
         lines = read_file_lines(self.file, self.encoding)
@@ -80,15 +87,16 @@ class CsvFile:
         except csv.Error as error:
             raise _InvalidQuoting(number, f"{error}; {QUOTE_REMEDY}".replace("\t", "\\t")) from None
 
-    def rows(self) -> Iterator[tuple[int, list[str]]]:
+    def rows(self) -> Iterator[_Row]:
         """Like ``records``, but without the header row."""
         return islice(self.records(), self.header is not False, None)
 
-    def values(self) -> Iterator[tuple[int, list[str | float | None]]]:
+    def values(self) -> Iterator[tuple[int, tuple[str | float | None, ...]]]:
         """Like ``rows``, but with one value for each column. An empty cell in a numeric column becomes NULL."""
-        readers = [_number_or_null if NUMERIC_TYPE.match(one) else unescape_formula for one in self.column_types]
-        for number, cells in self.rows():
-            yield number, [read(cell) for read, cell in zip(readers, chain(cells, repeat("")), strict=False)]
+        readers = [to_numbers if NUMERIC_TYPE.match(one) else _to_texts for one in self.column_types]
+        for numbers, columns in _column_batches(self.rows(), len(readers)):
+            converted = [read(cells) for read, cells in zip(readers, columns, strict=True)]
+            yield from zip(numbers, zip(*converted, strict=True), strict=True)
 
     def create_table_sql(self, table: str, types: Sequence[str] = ()) -> str:
         """Return the statement that creates a table for the file, by default with the inferred types."""
@@ -96,8 +104,16 @@ class CsvFile:
         return f"CREATE TABLE {quote_identifier(table)} ({', '.join(map(' '.join, columns))})"
 
 
-def _number_or_null(cell: str) -> float | None:
-    return to_number(text) if (text := cell.strip()) else None
+def _to_texts(cells: Sequence[str]) -> Sequence[str]:
+    return list(map(unescape_formula, cells)) if "'" in "".join(cells) else cells
+
+
+def _column_batches(rows: Iterator[_Row], width: int) -> Iterator[tuple[Sequence[int], list[Sequence[str]]]]:
+    """Yield the line numbers and the ``width`` columns of a few rows at a time. Missing cells are empty."""
+    while batch := list(islice(rows, BATCH_ROWS)):
+        numbers, cells = zip(*batch, strict=True)
+        columns: list[Sequence[str]] = list(islice(zip_longest(*cells, fillvalue=""), width))
+        yield numbers, columns + [[""] * len(batch)] * (width - len(columns))
 
 
 def inspect_csv(sheet: CsvFile, table: str, columns: Mapping[str, str]) -> None:
@@ -111,7 +127,10 @@ def inspect_csv(sheet: CsvFile, table: str, columns: Mapping[str, str]) -> None:
         if (first := next(sheet.records(), None)) is None:
             raise click.ClickException(f"{sheet.file.name} is empty")
         sheet.column_names = _column_names(sheet, *first, list(columns))
-        numbers = _scan_columns(sheet, Cell(first[0], sheet.separator.join(first[1])), is_new=not columns)
+        title = f"If {Cell(first[0], sheet.separator.join(first[1]))} is a title above the header row, delete it"
+        numbers = _scan_columns(sheet, title)
+        if not columns and sheet.header is None and (line := _second_header_line(sheet, numbers)):
+            raise InvalidInput(line, f"this row looks like a header. {title}. If the row is data, pass --header")
         declared = {name.lower(): kind for name, kind in columns.items()}
         marks = {form for one in numbers if not one.find("text") for form in one.first} & {"point", "comma"}
         for name, column in zip(sheet.column_names, numbers, strict=True):
@@ -174,42 +193,73 @@ def _column_names(sheet: CsvFile, number: int, cells: Sequence[str], columns: li
     return names
 
 
-def _scan_columns(sheet: CsvFile, first: Cell, *, is_new: bool) -> list[ColumnNumbers]:
-    """Classify the cells of each column. Raises InvalidInput if a row is too long, or seems to be a header."""
+def _scan_columns(sheet: CsvFile, title: str) -> list[ColumnNumbers]:
+    """Classify the cells of each column. Raises like ``_valid_rows``."""
+    columns = [ColumnNumbers() for _ in sheet.column_names]
+    for numbers, batch in _column_batches(_valid_rows(sheet, title), len(columns)):
+        for column, cells in zip(columns, batch, strict=True):
+            column.add(numbers, list(map(str.strip, cells)))
+    return columns
+
+
+def _valid_rows(sheet: CsvFile, title: str) -> Iterator[_Row]:
+    """Yield the rows. Raises InvalidInput if one is too long, repeats the header, or seems to contain others."""
     names, width = sheet.column_names, len(sheet.column_names)
-    columns = [ColumnNumbers() for _ in names]
-    short_rows = first_short_line = second_line = 0
-    title = f"If {first} is a title above the header row, delete it"
-    for number, cells in sheet.rows():
-        texts = [cell.strip() for cell in cells]
-        if any(cells[width:]):
-            remedy = f"If a cell contains {SEPARATORS[sheet.separator]}, put it in quotes"
-            raise InvalidInput(number, f"the row has {len(cells)} cells instead of {width}. {title}. {remedy}")
-        if sheet.header is None and width > 1 and texts[:width] == names:
-            raise InvalidInput(number, "the header row is repeated: delete it, or pass --header to import it as data")
-        if sheet.separator in OFTEN_UNQUOTED and _may_hide_rows(cells, sheet.separator):
-            raise InvalidInput(number, f"a quoted cell seems to contain other rows; {QUOTE_REMEDY}")
+    short_rows = first_short_line = 0
+    may_repeat_header, may_lack_quoting = sheet.header is None and width > 1, sheet.separator in OFTEN_UNQUOTED
+    for row in sheet.rows():
+        number, cells = row
         if len(cells) < width:
             short_rows, first_short_line = short_rows + 1, first_short_line or number
-        second_line = second_line or number
-        for column, text in zip(columns, texts, strict=False):
-            if text:
-                column.add(number, text)
-    # A row without numbers that has the only word above a column of numbers, such as a row of units.
-    are_words = not any(cell.line_number == second_line for one in columns for cell in one.numbers())
-    heads_numbers = any(one.last_text_line == second_line and one.numbers() for one in columns)
-    if is_new and sheet.header is None and are_words and heads_numbers:
-        raise InvalidInput(second_line, f"this row looks like a header. {title}. If the row is data, pass --header")
+        elif len(cells) > width and any(cells[width:]):
+            remedy = f"If a cell contains {SEPARATORS[sheet.separator]}, put it in quotes"
+            raise InvalidInput(number, f"the row has {len(cells)} cells instead of {width}. {title}. {remedy}")
+        if may_repeat_header and cells[0].strip() == names[0] and list(map(str.strip, cells[:width])) == names:
+            raise InvalidInput(number, "the header row is repeated: delete it, or pass --header to import it as data")
+        if may_lack_quoting and _may_hide_rows(cells, sheet.separator):
+            raise InvalidInput(number, f"a quoted cell seems to contain other rows; {QUOTE_REMEDY}")
+        yield row
     if short_rows:
         sheet.notes.append(f"{short_rows} of them had fewer cells than the table, first in line {first_short_line}")
-    return columns
+
+
+def _second_header_line(sheet: CsvFile, columns: Sequence[ColumnNumbers]) -> int:
+    """Return the line of the second row if that may be the header below a title, or a row of units, and else 0."""
+    rows = list(islice(sheet.records(), SNIFFED_LINES))
+    if len(rows) < 3:
+        return 0
+    first, (line, cells), *below = rows
+    if any(cell.line_number == line for one in columns for cell in one.numbers()):
+        return 0
+    only_texts = [one.find("text") for one in columns if one.numbers() and not one.has_several_texts]
+    if any(cell is not None and cell.line_number == line for cell in only_texts):
+        return line  # it has the only word above a column of numbers
+    names = {cell.strip().lower() for cell in cells[: len(columns)]}
+    if len(names - {""}) < len(columns):
+        return 0
+    is_set_apart = _has_gap(first, line) and not _has_gap(rows[1], below[0][0])
+    is_title = "" in sheet.column_names or is_set_apart  # a spreadsheet pads a title with empty cells
+    return line if is_title or _heads_codes(cells, [row for _, row in below]) else 0
+
+
+def _has_gap(row: _Row, next_line: int) -> bool:
+    """Return whether blank lines separate a row from the one in ``next_line``."""
+    return next_line > row[0] + 1 + len(LINE_END.findall(" ".join(row[1])))
+
+
+def _heads_codes(cells: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+    """Return whether a row has only words, and one column below it has only values such as dates or addresses."""
+    if any(map(DIGIT_OR_AT.search, cells)):
+        return False
+    columns = (list(filter(str.strip, column)) for column in zip_longest(*below, fillvalue=""))
+    return any(len(column) >= MIN_CODES and all(map(DIGIT_OR_AT.search, column)) for column in columns)
 
 
 def _may_hide_rows(cells: Sequence[str], separator: str) -> bool:
     """Return whether the lines of a row would be rows of equal width if its quotes were text."""
     if not any(separator in cell and ("\n" in cell or "\r" in cell) for cell in cells):
         return False
-    return len({line.count(separator) for line in re.split(r"\r\n?|\n", separator.join(cells)) if line}) == 1
+    return len({line.count(separator) for line in LINE_END.split(separator.join(cells)) if line}) == 1
 
 
 def _require_correct_reading(sheet: CsvFile, name: str, kind: str, column: ColumnNumbers, marks: set[str]) -> None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 import tempfile
-from collections.abc import Iterable
-from contextlib import ExitStack
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack, suppress
 from decimal import Decimal
+from itertools import compress
+from operator import not_
 from typing import Final, NamedTuple
 
 PARTITIONS: Final = 64  # only one such fraction of a file's numbers is in memory at a time
+EXACT_DIGITS: Final = 15  # that a float preserves
 _GROUP: Final = "[-+]?[1-9][0-9]{0,2}"
 _WHOLE: Final = "[-+]?(?:0|[1-9][0-9]*)"
 _EXPONENT: Final = "[eE][-+]?[0-9]{1,3}"
@@ -52,6 +55,14 @@ def to_number(text: str) -> int | float:
     return int(text) if is_integer else float(_with_point(text))
 
 
+def to_numbers(cells: Sequence[str]) -> Sequence[float | None]:
+    """Return the values of cells that are numbers, and None for each that is empty."""
+    if max(map(len, cells)) <= EXACT_DIGITS:
+        with suppress(ValueError):  # not all are integers
+            return list(map(int, cells))
+    return [to_number(text) if text else None for text in map(str.strip, cells)]
+
+
 class ColumnNumbers:
     """The ways in which the cells of one column are written.
 
@@ -62,14 +73,34 @@ class ColumnNumbers:
 
     def __init__(self) -> None:
         self.first: dict[str, Cell] = {}
-        self.last_text_line = 0
+        self.has_several_texts = False
         self._first_by_format: dict[tuple[str, int], Cell] = {}  # by the decimal mark and the number of decimals
 
-    def add(self, line_number: int, text: str) -> None:
-        """Record a cell that is not empty, and has no surrounding white space."""
+    def add(self, line_numbers: Iterable[int], texts: Sequence[str]) -> None:
+        """Record the next cells, which have no surrounding white space."""
+        are_new = map(not_, map(self._known_pattern().fullmatch, texts))
+        for line_number, text in compress(zip(line_numbers, texts, strict=True), are_new):
+            self._add_cell(line_number, text)
+
+    def _known_pattern(self) -> re.Pattern[str]:
+        """Return a pattern for common cells that cannot change anything that has been recorded."""
+        known = [""]
+        if self.has_several_texts:
+            known.append("[-+.,0-9eE]*+.+")
+        if "integer" in self.first:
+            known.append(f"0|-?[1-9][0-9]{{0,{EXACT_DIGITS - 1}}}")
+        for mark, count in self._first_by_format:
+            forms = {"point", "point_or_thousands"} if count == 3 else {"point"}
+            if mark == "." and count < EXACT_DIGITS and forms <= self.first.keys():
+                whole = f"-?(?:0|[1-9][0-9]{{0,{EXACT_DIGITS - 1 - count}}})"
+                last = "[0-9]" if count == 1 or "padded" in self.first else "[1-9]"
+                known.append(rf"{whole}\.[0-9]{{{count - 1}}}{last}")
+        return re.compile("|".join(known), re.DOTALL)
+
+    def _add_cell(self, line_number: int, text: str) -> None:
         traits = [form_of(text)]
         if traits == ["text"]:
-            self.last_text_line = line_number
+            self.has_several_texts = "text" in self.first
         elif found := _DECIMALS.search(text):
             mark, decimals, exponent = found.groups()
             if (mark, len(decimals)) not in self._first_by_format:
@@ -80,7 +111,7 @@ class ColumnNumbers:
                 traits.append("padded" if exact == Decimal(fixed) else "rounded")
             elif decimals != "0" and decimals.endswith("0"):
                 traits.append("padded")
-        elif len(text) > 15 and text.lstrip("+-").isdecimal():  # a float preserves 15 digits
+        elif len(text) > EXACT_DIGITS and text.lstrip("+-").isdecimal():
             traits += ["huge"] * isinstance(to_number(text), float) + ["long"] * (Decimal(text) != Decimal(float(text)))
         elif traits == ["float"] and Decimal(text) != Decimal(repr(float(text))):
             traits.append("rounded")

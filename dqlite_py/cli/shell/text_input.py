@@ -10,6 +10,7 @@ import codecs
 import io
 import select
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import BinaryIO, Final, TextIO
 
 import click
@@ -73,26 +74,37 @@ def read_lines_with_pause_markers(source: TextIO) -> Iterator[str]:
 
 
 def _decode_lines(chunks: Iterable[bytes], encoding: str, remedy: str) -> Iterator[str]:
-    """Yield the lines in ``chunks``, and INPUT_PAUSE for each empty chunk."""
-    number, decoder = 0, webencodings.IncrementalDecoder(encoding, _MARK_UNDECODABLE)
-    for line in _split_lines(chunks, decoder):
-        number += line != INPUT_PAUSE
-        # Zeros in these places are no data, but indicate damage, or UTF-16 without a byte order mark.
-        if _UNDECODABLE in line or "\0" in (line if number == 1 else line[:1]):
-            problem = f"is not valid {decoder.encoding.name.upper()}" if _UNDECODABLE in line else "has zero bytes"
-            raise InvalidInput(number, f"the text {problem}. If it is not truncated or damaged, {remedy}")
-        yield line
+    """Return the lines in ``chunks``, and INPUT_PAUSE for each empty chunk."""
+    decoder = webencodings.IncrementalDecoder(encoding, _MARK_UNDECODABLE)
+
+    def valid_groups() -> Iterator[list[str]]:
+        count = 0
+        for lines in _split_lines(chunks, decoder):
+            if _UNDECODABLE in (text := "".join(lines)) or "\0" in text:
+                for number, line in enumerate(lines, count + 1):
+                    # Zeros in these places are no data, but indicate damage, or UTF-16 without a byte order mark.
+                    if _UNDECODABLE in line or "\0" in (line if number == 1 else line[:1]):
+                        yield lines[: number - count - 1]
+                        name = decoder.encoding.name.upper()
+                        problem = f"is not valid {name}" if _UNDECODABLE in line else "has zero bytes"
+                        raise InvalidInput(number, f"the text {problem}. If it is not truncated or damaged, {remedy}")
+            count += len(lines) if text else 0
+            yield lines
+
+    return chain.from_iterable(valid_groups())
 
 
-def _split_lines(chunks: Iterable[bytes], characters: codecs.IncrementalDecoder) -> Iterator[str]:
+def _split_lines(chunks: Iterable[bytes], characters: codecs.IncrementalDecoder) -> Iterator[list[str]]:
+    """Yield the lines that end in each chunk."""
     decoder = io.IncrementalNewlineDecoder(characters, translate=False)  # never separates CR from LF
     unfinished: list[str] = []
     for chunk in chunks:
         if not chunk:
-            yield INPUT_PAUSE
-        for part in io.StringIO(decoder.decode(chunk), newline=""):
-            unfinished.append(part)
-            if part.endswith(("\n", "\r")):
-                yield "".join(unfinished)
-                unfinished = []
-    yield from io.StringIO("".join([*unfinished, decoder.decode(b"", final=True)]), newline="")
+            yield [INPUT_PAUSE]
+        lines = io.StringIO(decoder.decode(chunk), newline="").readlines()
+        rest = [lines.pop()] if lines and not lines[-1].endswith(("\n", "\r")) else []
+        if lines:
+            lines[0], unfinished = "".join([*unfinished, lines[0]]), []
+            yield lines
+        unfinished += rest
+    yield io.StringIO("".join([*unfinished, decoder.decode(b"", final=True)]), newline="").readlines()
