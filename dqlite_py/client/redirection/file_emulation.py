@@ -57,7 +57,8 @@ class FileEmulation(Sqlite3Emulation):
     async def execute(self, sql: str, values: ParameterValues = (), consistency: str | None = None) -> ResultSet:
         """Run one statement with one set of parameters, and return its result with the counters of ``sqlite3``."""
         session, analysis = self.session, analyze(sql)
-        await self.flush_batches()
+        if analysis.verb == "VACUUM" or analysis.mentions_pragma:  # pending sets may affect the checks below
+            await self.flush_batches()
         if analysis.verb == "VACUUM" and session.in_transaction:
             raise exceptions.generic_sqlite_error("cannot VACUUM from within a transaction")  # SQLite's text
         if analysis.mentions_pragma:
