@@ -143,7 +143,7 @@ def test_a_member_inside_the_program_has_its_zone(connect: Opener, zone: str) ->
             assert path(inside, "localtime") == in_sqlite3(path, "localtime")
 
 
-def test_a_hrana_client_has_the_servers_zone(connection: Any, endpoint: str) -> None:
+def test_a_hrana_client_has_the_zone_that_the_operator_has_set(connection: Any, endpoint: str) -> None:
     stream = HranaStream([endpoint], connection.session.settings.database)
     assert stream.rows(QUERY) == [("2026-06-01 22:00:00",)]
 

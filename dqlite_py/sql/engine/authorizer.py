@@ -180,6 +180,20 @@ def hide_server_tables(sql: str) -> str:
     return f"{''.join(text[:after])} {ctes}, {''.join(text[after:])}"
 
 
+def exposes_rowid(sql: str) -> bool:
+    """Return whether ``hide_server_tables`` gives a query columns for the rowid, which may change how names resolve."""
+    return hide_server_tables(sql) != sql and not _ROWIDS.isdisjoint(_bare_words(sql))
+
+
+def is_natural_join(sql: str) -> bool:
+    """Return whether a query may have a NATURAL join, which would also compare the columns for the rowid."""
+    return "natural" in sqltext.token_texts(sql.lower())
+
+
+def _bare_words(sql: str) -> list[str]:
+    return [word.strip('"`[]') for word in sqltext.token_texts(sql.lower())]
+
+
 def _is_called_or_defined(words: list[str], at: int) -> bool:
     match words[at + 1 : at + 4]:
         case ["(", *_] | ["as", "(" | "not", *_] | ["as", "materialized", "("]:

@@ -7,6 +7,7 @@ foreign key, so the requests of one batch may use different settings.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
@@ -32,7 +33,7 @@ class ConnectionState(NamedTuple):
     qualify_columns: bool = False  # result columns that come from a table are named table.column
     has_read_default_keys: bool = False  # so ``foreign_keys`` may only restore the default
     secure_delete: bool = False  # ON instead of FAST
-    time_zone: int = 0  # its checksum; 0 accepts the server's zone
+    time_zone: int = 0  # its checksum; 0 if the client sends none
 
 
 BOOLEAN_PRAGMAS = ConnectionState._fields[1:4]  # pragmas that are off unless a client enables them
@@ -147,7 +148,8 @@ class ConnectionStateEmulator:
         self.drops_without_cascade = keys is None or (state.has_read_default_keys and self._default_foreign_keys)
         self.qualify_columns = state.qualify_columns
         self.is_stateless_client = state.is_stateless_client
-        self.is_in_other_zone = state.time_zone != 0 and state.time_zone != local_zone_checksum()
+        # Only the operator can choose a zone for the clients that send none.
+        self.is_in_other_zone = state.time_zone != local_zone_checksum() if state.time_zone else "TZ" not in os.environ
         if keys is None:
             keys = self._default_foreign_keys or state.is_stateless_client
         wanted = (keys, *state[1:4])

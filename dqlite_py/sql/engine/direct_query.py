@@ -17,6 +17,7 @@ from dqlite_py.replica.sqlite.supervisor import (
 from dqlite_py.sql.engine.authorizer import (
     USER_STATEMENT_FLAG,
     Authorizer,
+    exposes_rowid,
     hide_server_tables,
 )
 from dqlite_py.sql.engine.columns import (
@@ -31,6 +32,7 @@ from dqlite_py.sql.engine.inline_limits import MAX_INLINE_COLUMNS, MAX_INLINE_RE
 from dqlite_py.sql.engine.programs import RegisteredNames
 from dqlite_py.sql.engine.statements import Parameters, Row
 from dqlite_py.sql.engine.table_access import MAX_CACHED_STATEMENTS, TableSet
+from dqlite_py.sql.engine.zone_modifiers import check_computed_modifiers
 
 MAX_DIRECT_RESULT_BYTES: Final = 16 << 20  # measured as Python objects; larger results are streamed
 _ROW_OVERHEAD_BYTES: Final = 64
@@ -118,12 +120,15 @@ class InlineBatch:
         self._authorizer.limits.trim_caches(None)
 
 
-def _plan(sql: str) -> tuple[str, bool]:
+def _plan(sql: str, is_in_other_zone: bool) -> tuple[str, bool] | None:
     """Return the text that SQLite runs for a query, and whether it may come from the statement cache.
 
-    Pragmas and EXPLAIN may not, because they do not check the version of the schema.
+    Pragmas and EXPLAIN may not, because they do not check the version of the schema. Return None if
+    ``StatementRunner`` must run the query, because it also compiles the user's own text.
     """
     rewritten = hide_server_tables(sql)
+    if (rewritten != sql and exposes_rowid(sql)) or (is_in_other_zone and check_computed_modifiers(sql) != sql):
+        return None
     return rewritten, analyze(rewritten).first_word not in {"PRAGMA", "EXPLAIN"}
 
 
@@ -138,10 +143,12 @@ def _run_direct_query(
     inline: SupervisedStatement | None,
     registered: RegisteredNames | None,
 ) -> DirectQueryResult | None:
-    tracer = _SingleStatementTracer(authorizer)
+    plan = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql, authorizer.state.is_in_other_zone)
+    if plan is None:
+        return None
+    (rewritten, can_cache), tracer = plan, _SingleStatementTracer(authorizer)
     cursor = connection.cursor()
     cursor.exec_trace = tracer
-    rewritten, can_cache = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql)
     try:
         if not can_cache:
             connection.execute("SELECT 1 FROM sqlite_schema LIMIT 0")  # reloads a changed schema

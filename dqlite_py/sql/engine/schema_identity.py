@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import apsw
 
+from dqlite_py.lib.sqltext.date_modifiers import find_zone_modifiers
 from dqlite_py.lib.sqltext.server_objects import SERVER_TABLE_PREFIX
 from dqlite_py.replica.sqlite.writers import is_private
 
@@ -80,4 +81,6 @@ def _is_ordinary(root_page: int | None, sql: bytes | None) -> bool:
     if len(sql) > LONG_DEFINITION_BYTES:
         return False
     text = sql.lower()
+    if b"default" in text and find_zone_modifiers(text.decode(errors="replace"), only_defaults=True):
+        return False
     return _TABLE_OR_INDEX_ON_COLUMNS.match(text) is not None and _SPECIAL_WORD.search(text) is None

@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 import apsw
 
 from dqlite_py.replica.sqlite.supervisor import STATEMENT_SUPERVISOR
-from dqlite_py.sql.engine import regexp
+from dqlite_py.sql.engine import regexp, zone_modifiers
 
 _UNCOUNTED_BYTES: Final = 4096  # an aggregate's value up to this size is not counted as held memory
 _WIDEST_CHARACTER_BYTES: Final = 4
@@ -380,6 +380,9 @@ def register_functions(connection: apsw.Connection, caller: FunctionContext) -> 
         connection.create_scalar_function(name, function, count, deterministic=True)
     search = _with_sql_errors("regexp", _regexp_function(caller), strict=True)
     connection.create_scalar_function("regexp", search, 2, deterministic=True)
+    connection.create_scalar_function(
+        zone_modifiers.CHECK_FUNCTION, zone_modifiers.check_modifier, 1, deterministic=True
+    )
     for name, chance in _RANDOM_FUNCTIONS.items():
         connection.create_scalar_function(name, _with_sql_errors(name, chance, strict=False), 0)
     for name, begin in _AGGREGATES.items():

@@ -27,6 +27,8 @@ from dqlite_py.sql.engine.authorizer import (
     SQLITE_TABLE_PREFIX,
     USER_STATEMENT_FLAG,
     Authorizer,
+    exposes_rowid,
+    is_natural_join,
     rewrite_for_replication,
 )
 from dqlite_py.sql.engine.columns import (
@@ -48,6 +50,7 @@ from dqlite_py.sql.engine.programs import RegisteredNames
 from dqlite_py.sql.engine.reserved_names import RESERVED_MESSAGE
 from dqlite_py.sql.engine.schema_trust import may_store_expressions
 from dqlite_py.sql.engine.table_access import MAX_CACHED_STATEMENTS, NO_TABLES, TableAccess, TableSet
+from dqlite_py.sql.engine.zone_modifiers import check_computed_modifiers
 
 Value: TypeAlias = int | float | str | bytes | None
 Parameters: TypeAlias = Sequence[Value] | Mapping[str, Value]
@@ -68,6 +71,9 @@ _SCHEMA_TOO_DEEP: Final = (
 _SHADOWS_NOT_RENAMED: Final = (
     "cannot rename the virtual table, because its extension does not rename the shadow tables: "
     "create a new table, and copy the rows"
+)
+_NATURAL_ROWID: Final = (
+    "a query of sqlite_master cannot have both the rowid and a NATURAL join: name the joined columns with USING"
 )
 _DEFERS: Final = "defer_foreign_keys"
 _PROGRESS_CHECK_STEPS: Final = 20_000  # SQLite VM steps (a few ms) between two checks of the clock
@@ -95,6 +101,8 @@ class _Plan(NamedTuple):
 
     sql: str  # rewritten for a replicated database
     prefix_chars: int  # that the rewrite has inserted before the statement
+    original: str  # the user's text, if its errors and column names may differ from those of ``sql``
+    refusal: str
     only_describes: bool
     counts_changes: bool
     drops_table: bool
@@ -104,12 +112,16 @@ class _Plan(NamedTuple):
     optimize_mask: int | None  # as the user has given it, if the statement is PRAGMA optimize
 
 
-def _plan(text: str) -> _Plan:
+def _plan(text: str, is_in_other_zone: bool) -> _Plan:
     sql = text.removeprefix(DESCRIBE_PREFIX)
-    rewritten, analysis = rewrite_for_replication(sql), analyze(sql)
+    checked = check_computed_modifiers(sql) if is_in_other_zone else sql
+    rewritten, analysis = rewrite_for_replication(checked), analyze(sql)
+    has_rowid = rewritten != checked and exposes_rowid(sql)
     return _Plan(
         rewritten,
         prefix_chars=len(rewritten) - len(sql),
+        original=sql if has_rowid or checked != sql else "",
+        refusal=_NATURAL_ROWID if has_rowid and is_natural_join(sql) else "",
         only_describes=len(sql) < len(text),
         counts_changes=analyze(rewritten).first_word in _COUNTED,
         drops_table=analysis.first_word == "DROP" and analysis.words[1:2] == ("table",),
@@ -182,6 +194,7 @@ class StatementRunner:
         self._execution: SupervisedStatement | None = None
         self._schema_bytes: int | None = None  # the size before it, if it changes the schema
         self._has_large_constants = False
+        self._original_columns: list[tuple[str, str]] = []
         self._skips_savepoints = False  # for its later runs, so only SQLite undoes one that fails
         self._rejected_sql = ""  # the text that SQLite saw, if it failed with SQLITE_ERROR
         self.failed_halfway = False  # the last statement failed, but its changed rows may remain
@@ -229,7 +242,7 @@ class StatementRunner:
     def _rewrite_and_run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer) -> ExecutionResult:
         """Rewrite the statement for a replicated database, and run it."""
         state = self._authorizer.state
-        plan = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql)
+        plan = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql, state.is_in_other_zone)
         self._plan, self._prefix_chars = plan, plan.prefix_chars
         self._defers_keys |= plan.may_defer_keys
         execute = partial(self._execute, consume)
@@ -367,6 +380,8 @@ class StatementRunner:
             if result.columns and authorizer.call_count != self._authorizer_calls:
                 result.columns = self._columns_now(sql, parameters)
                 self._authorizer_calls = authorizer.call_count
+            if self._plan.original:
+                result.columns = self._original_columns
             if result.columns or not counts:  # otherwise the statement has already ended
                 self._take_rows(rows, consume, result, is_bulk=len(runs) > 1)
             if self._execution is not None and self._execution.stop_reason is not None:
@@ -442,8 +457,21 @@ class StatementRunner:
         authorizer.begin(sql, runs[0] if runs else ())
         if self._registered is not None:
             authorizer.require_unaffected_by(self._registered)
+        if self._plan.original:
+            self._compile_original(runs[0] if runs else ())
         if authorizer.state.is_in_other_zone and not self._plan.only_describes:
             authorizer.refuse_zone_modifiers(runs)
+
+    def _compile_original(self, parameters: Parameters) -> None:
+        """Raise the error that SQLite has for the user's own text, and record the columns of that text."""
+        try:
+            self._original_columns = self._columns_now(self._plan.original, parameters)
+        except apsw.SQLError as error:
+            failed = FailedStatement(self._authorizer, self._plan.original, self._number, 0, None, self._late)
+            raise failed.translate(error) from error
+        if self._plan.refusal:
+            raise self._error(apsw.SQLITE_ERROR, self._plan.refusal)
+        self._authorizer.reset_compiled_write_count()
 
     def _publish_statistics(self, result: ExecutionResult) -> None:
         """Change the schema's version, which makes every connection on every member load the statistics."""
@@ -466,7 +494,7 @@ class StatementRunner:
         if not self._may_return_rows:
             raise self._error(apsw.SQLITE_AUTH, "cannot describe a statement without read permission on the database")
         self._authorizer.reset_compiled_write_count()
-        result.columns = self._columns_now(sql, parameters)
+        result.columns = self._columns_now(self._plan.original or sql, parameters)
         consume(result.columns, ())
 
     def _admit(self, sql: str) -> None:

@@ -52,7 +52,7 @@ class SessionState:
     """The pragmas and change counters that SQLite would store for one connection."""
 
     def __init__(self, foreign_keys: bool | None, busy_timeout_s: float, *, has_time_zone: bool = False) -> None:
-        """With ``has_time_zone``, the client is this process. Otherwise it accepts the server's time zone."""
+        """With ``has_time_zone``, the client is this process. Otherwise it sends no time zone."""
         self.state = sql_pb2.Connection(foreign_keys=foreign_keys)
         self.counters: sql_pb2.Connection | None = None  # the counters and the time zone alone, once any is set
         self._has_time_zone = has_time_zone

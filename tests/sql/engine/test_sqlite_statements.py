@@ -447,6 +447,39 @@ def test_queries_do_not_find_the_servers_tables(query: str, found: list[str]) ->
     assert [name for (name,) in connection.execute(hide_server_tables(query))] == found
 
 
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT rowid FROM t, sqlite_master",
+        "SELECT name FROM sqlite_master JOIN t ON a = oid",
+        "SELECT a FROM t LEFT JOIN sqlite_schema ORDER BY _rowid_",
+        "SELECT (SELECT rowid FROM t) FROM sqlite_master",
+        "SELECT rowid FROM t WHERE EXISTS (SELECT 1 FROM sqlite_master WHERE rowid = 1)",
+        "SELECT oid, t FROM sqlite_master, (SELECT 5 AS t)",
+        "SELECT m.oid, t.rowid FROM sqlite_master m, t",
+    ],
+)
+def test_the_rowid_resolves_as_in_a_file_beside_the_schema_table(query: str) -> None:
+    connection = apsw.Connection(":memory:")
+    connection.execute("CREATE TABLE t(a); INSERT INTO t(rowid, a) VALUES (7, 1)")
+    try:
+        cursor = connection.execute(query)
+    except apsw.SQLError as error:
+        assert run_direct_query(connection, query, ()) is None
+        with pytest.raises(StatementError) as refused:
+            CollectingRunner(connection, is_late=bool).run(query)
+        assert refused.value.message == str(error)
+    else:
+        expected = [name for name, *_ in cursor.description], cursor.fetchall()
+        result = CollectingRunner(connection, is_late=bool).run(query)
+        assert ([name for name, _ in result.columns], result.rows) == expected
+
+
+def test_a_natural_join_does_not_compare_the_rowid_of_the_schema_table(database: Database) -> None:
+    with pytest.raises(StatementError, match="USING"):
+        attempt(database, "SELECT m.rowid FROM sqlite_master m NATURAL JOIN pragma_table_list")
+
+
 def test_the_error_offset_is_correct_when_the_servers_tables_are_hidden(database: Database) -> None:
     query = "SELECT naïve, absent FROM (SELECT name AS naïve FROM sqlite_master)"
     with pytest.raises(StatementError, match="no such column: absent") as refused:

@@ -31,6 +31,11 @@ SCHEMA = (
     "CREATE TABLE indirect(at)",
     "CREATE TRIGGER relay AFTER INSERT ON indirect BEGIN INSERT INTO user(zone) VALUES (new.at); END",
     "CREATE TABLE rule(at, modifier)",
+    "CREATE TABLE setting(modifier, half, until AS (date('2026-01-01', half)), CHECK (date(1, half) ISNULL))",
+    "INSERT INTO setting VALUES ('LOCALTIME', 'local')",
+    f"CREATE VIEW configured AS WITH c AS (SELECT 1 FROM setting WHERE time({AT}, modifier) > '19') SELECT 1 FROM c",
+    "CREATE VIEW outermost AS SELECT 1 FROM configured",
+    f"CREATE TABLE assembled(at DEFAULT (time({AT}, 'local' || 'time')))",
     "CREATE TRIGGER apply AFTER INSERT ON rule BEGIN INSERT INTO time VALUES (1, time(new.at, new.modifier)); END",
     "CREATE VIEW shown AS SELECT at, datetime(at, 'localtime') AS local FROM event",
     "CREATE VIEW nested AS SELECT local FROM shown",
@@ -53,6 +58,14 @@ ZONE_DEPENDENT = [
     ("SELECT time(at, iif(period > '', 'localtime', '+0 days')) FROM event", ()),
     ("SELECT time(at, coalesce(?, '+0 days')) FROM event", ("localtime",)),
     ("WITH m(name) AS (VALUES ('localtime')) SELECT time(at, name) FROM event, m", ()),
+    ("SELECT time(at, zone) FROM event", ()),
+    ("SELECT time(at, half || 'time' /* , */), 1 FROM event, setting", ()),
+    ("SELECT time(at, printf('%9s', modifier)) FROM event, setting", ()),
+    ("SELECT time(at, ?) FROM event", ("utc\0",)),
+    ("SELECT time(at, (SELECT iif(time(at, period) > '', modifier, 0) FROM setting)) FROM event", ()),
+    ("UPDATE event SET at = datetime(at, zone)", ()),
+    ("SELECT count(*) FROM outermost", ()),
+    ("INSERT INTO assembled DEFAULT VALUES RETURNING at", ()),
     ("SELECT local FROM shown", ()),
     ("SELECT * FROM nested", ()),
     ("SELECT count(*) FROM evening", ()),
@@ -75,7 +88,9 @@ ZONE_INDEPENDENT = [
     ("SELECT datetime('now', 'utc') = datetime('now')", ()),
     ("SELECT at FROM shown", ()),
     ("DELETE FROM source", ()),
-    (f"INSERT INTO rule VALUES ({AT}, ?)", ("+1 hour",)),
+    ("SELECT date(at, period) FROM event WHERE zone = 'UTC' GROUP BY date(at, period)", ()),
+    ("WITH a AS (SELECT 1), time(b, c) AS (SELECT 1, 2) SELECT CAST(c AS time(3, 4)) FROM time", ()),
+    (f"UPDATE setting SET modifier = date({AT})", ()),
     ("CREATE TABLE other(at DEFAULT (datetime('now', 'localtime')))", ()),
     ("CREATE VIEW other AS SELECT date('now', 'localtime')", ()),
     ("CREATE TRIGGER other AFTER DELETE ON event BEGIN SELECT date('now', 'localtime'); END", ()),
@@ -131,8 +146,29 @@ def test_other_statements_have_the_clients_result(server: apsw.Connection, sql: 
     assert effect == effect_in_sqlite3(TOKYO, sql, values) == effect_in_sqlite3(UTC, sql, values)
 
 
-def test_a_client_without_a_zone_gets_the_servers(server: apsw.Connection) -> None:
+def test_a_client_without_a_zone_gets_only_one_that_the_operator_has_set(
+    server: apsw.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert run(server, "SELECT local FROM shown", state=ConnectionState()) == [("2026-06-01 22:00:00",)]
+    with monkeypatch.context() as patch:
+        patch.delenv("TZ")
+        with pytest.raises(StatementError, match="sets TZ"):
+            run(server, "SELECT local FROM shown", state=ConnectionState())
+        assert run_direct_query(server, "SELECT local FROM shown", ()) is None
+
+
+def test_a_computed_modifier_in_a_trigger_is_refused_because_it_cannot_be_checked(server: apsw.Connection) -> None:
+    with pytest.raises(StatementError, match="' days'"):
+        run(server, f"INSERT INTO rule VALUES ({AT}, '+1 hour')")
+
+
+def test_a_checked_modifier_keeps_the_column_names_and_error_offsets(server: apsw.Connection) -> None:
+    runner, sql = CollectingRunner(server, is_late=never_late, state=IN_TOKYO), "SELECT date(at, period) FROM event"
+    assert runner.run(sql).columns == runner.run(f"EXPLAIN COLUMNS {sql}").columns == [("date(at, period)", "")]
+    with pytest.raises(StatementError) as caught:
+        runner.run(f"{sql} WHERE missing")
+    assert caught.value.offset == len(f"{sql} WHERE ")
+    assert run_direct_query(server, "SELECT time(at, zone) FROM event", (), IN_TOKYO) is None
 
 
 def test_djangos_functions_may_get_the_name_of_a_zone(server: apsw.Connection) -> None:
@@ -142,6 +178,7 @@ def test_djangos_functions_may_get_the_name_of_a_zone(server: apsw.Connection) -
 
 def test_a_table_is_not_created_from_a_query_that_depends_on_the_zone(server: apsw.Connection) -> None:
     assert_refused(server, "CREATE TABLE copied AS SELECT * FROM shown")
+    assert_refused(server, "CREATE TABLE copied AS SELECT time(at, zone) FROM event")
 
 
 def test_a_later_parameter_set_refuses_all(server: apsw.Connection) -> None:
@@ -158,7 +195,7 @@ def test_wrong_parameters_keep_their_error(server: apsw.Connection, values: Any)
 
 
 def test_the_verdict_follows_the_schema(server: apsw.Connection) -> None:
-    for default in ("1", "(date('now', 'localtime'))", "2"):
+    for default in ("1", "(date('now', 'localtime'))", "2", "(date('now', 'u' || 'tc'))"):
         run(server, f"CREATE TABLE changing(at DEFAULT {default})")
         if default.isdigit():
             assert run(server, "INSERT INTO changing DEFAULT VALUES RETURNING at") == [(int(default),)]
