@@ -28,7 +28,7 @@ ResultRow = tuple[Any, ...]
 WIDTH_SAMPLE_ROWS: Final = 500
 MAX_CELL_CHARACTERS: Final = 200
 # The texts that sqlite3's -csv leaves unquoted.
-UNQUOTED_CSV_PATTERN: Final = re.compile(r"""[^\x00-\x20"',\x7f-\U0010ffff]+""")
+UNQUOTED_CSV_PATTERN: Final = re.compile(r"""[!#-&(-+\--~]+""")
 
 
 def format_value(value: Any) -> str:

@@ -9,7 +9,8 @@ from itertools import islice, takewhile
 from typing import Final
 
 # To SQLite, a dollar sign and every character beyond ASCII are parts of a word.
-IDENTIFIER_CHARACTER: Final = r"[0-9A-Za-z_$\x80-\U0010ffff]"
+# A digit, a letter, "_", "$", or anything but ASCII. A range of all such characters takes milliseconds to compile.
+IDENTIFIER_CHARACTER: Final = r"[^\x00-\x23%-/:-@\[-^`{-\x7f]"
 WHITE_SPACE: Final = " \t\n\f\r"
 _SPACE: Final = rf"[{WHITE_SPACE}][{WHITE_SPACE}\v]*+|\ufeff"
 COMMENT: Final = r"--[^\n]*+|/\*.*?(?:\*/|\Z)"
