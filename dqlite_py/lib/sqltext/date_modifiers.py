@@ -69,7 +69,8 @@ def wrap_computed_modifiers(sql: str, function: str) -> str:
     lowered = fold_case(sql)
     computed = [one for one in _modifiers(tokenize(lowered)) if one.kind is ModifierKind.COMPUTED]
     insertions = {one.start: f"{function}(" for one in computed} | {one.end: ")" for one in computed}
-    parts, copied = [], 0
+    parts: list[str] = []
+    copied = 0
     for position, token in enumerate(found for found in TOKEN_PATTERN.finditer(lowered) if found[1]):
         if position in insertions:
             parts += sql[copied : token.start()], insertions[position]

@@ -92,8 +92,9 @@ def _is_zone_modifier(value: object) -> bool:
     return (start if isinstance(start, str) else start.decode("latin-1")).partition("\0")[0].lower() in ZONE_MODIFIERS
 
 
-def check_modifier(value: Any) -> Any:
+def check_modifier(*arguments: Any) -> Any:
     """Return a modifier unchanged, or raise OtherTimeZone. This is the SQL function ``CHECK_FUNCTION``."""
+    (value,) = arguments
     if _is_zone_modifier(value):
         raise OtherTimeZone(_MESSAGE)
     return value

@@ -200,7 +200,7 @@ def columns_bytes(runner: StatementRunner, columns: Iterable[tuple[str, str]]) -
 
 def memory_bytes(response: pb.ExecuteResponse | pb.TransactResponse) -> int:
     """Return the memory that a response holds, which exceeds its encoded size if its rows are not packed."""
-    value_count = sum([len(result.rows) * len(result.columns) for result in response.results])
+    value_count = sum([len(result.rows) * width for result in response.results if (width := len(result.columns))])
     return response.ByteSize() + _VALUE_MEMORY_BYTES * value_count
 
 

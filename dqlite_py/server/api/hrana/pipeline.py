@@ -282,7 +282,7 @@ def _encode_blob(data: bytes) -> str:
 def _encode_value(value: Any) -> str:
     kind = type(value)
     if kind is int:
-        return _INTEGER_FORMAT % value
+        return _INTEGER_FORMAT % (value,)
     if kind is str:
         return _TEXT_FORMAT % encode_basestring(value)
     if kind is float:

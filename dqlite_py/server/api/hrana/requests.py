@@ -134,7 +134,7 @@ def _optional(message: Any, name: str, kind: type[T]) -> T | None:
 def _required(message: Any, name: str, kind: type[T]) -> T:
     if type(message) is not dict:
         raise _malformed(f"expected an object with the field {name}")
-    value: T = message.get(name)  # type: ignore[assignment]
+    value: Any = message.get(name)
     if type(value) is not kind:
         raise _malformed(f"the field {name} " + ("is missing" if value is None else f"must be {_TYPE_NAMES[kind]}"))
     if type(value) is str and not value.isascii():
@@ -142,7 +142,7 @@ def _required(message: Any, name: str, kind: type[T]) -> T:
             value.encode()
         except UnicodeError:
             raise _malformed(f"the field {name} contains a lone surrogate") from None
-    return value
+    return value  # type: ignore[no-any-return]  # a cast would be a call for each field
 
 
 def _request(message: Any) -> Request:

@@ -23,16 +23,22 @@ ENDLESS, SLOW = COUNTING.format(-1), COUNTING.format(5000)
 @pytest.fixture
 def executed(monkeypatch):
     """The statements that the member has begun. SLOW takes more than half of the limit."""
-    texts, run = [], StatementRunner.run
+    texts, run, count = [], StatementRunner.run, StatementRunner._count
 
     def recording_run(runner, sql, *arguments):
-        texts.append(sql)
-        result, end_s = run(runner, sql, *arguments), time.thread_time() + 0.6 * LIMIT_S
-        while sql == SLOW and time.thread_time() < end_s:
-            pass
-        return result
+        texts.extend([sql] if sql != SLOW else [])
+        return run(runner, sql, *arguments)
+
+    def slow_count(runner, result):  # a repetition does not pass through ``run``
+        count(runner, result)
+        if runner._plan.sql == SLOW:
+            texts.append(SLOW)
+            end_s = time.thread_time() + 0.6 * LIMIT_S
+            while time.thread_time() < end_s:
+                pass
 
     monkeypatch.setattr(StatementRunner, "run", recording_run)
+    monkeypatch.setattr(StatementRunner, "_count", slow_count)
     return texts
 
 
