@@ -156,7 +156,9 @@ def _run_direct_query(
         if registered is not None:
             authorizer.require_unaffected_by(registered)
         cursor.execute(rewritten, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache)
-        if authorizer.state.is_in_other_zone:
+        access = authorizer.table_access
+        is_zone_free = access.is_final and access.zone_use is None and access.zone_use_for == access.compiled_for
+        if authorizer.state.is_in_other_zone and not is_zone_free:
             # Only the first step reveals a schema change. The query's open cursor now holds that schema.
             authorizer.final_table_access(connection, needs_program=False)
             authorizer.refuse_zone_modifiers((parameters,))

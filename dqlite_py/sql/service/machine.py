@@ -308,8 +308,7 @@ class SqlMachine:
         before_bytes = intent.begin_request(session)
         response, writes, encoder = pb.ExecuteResponse(), False, values.ResultEncoder(MAX_RESULT_BYTES)
         tables: TableSet = NO_TABLES
-        results = response.results
-        queued, position = request.statements, 0
+        queued, position, results = request.statements, 0, response.results
         try:
             while position < len(queued):
                 statement, position = queued[position], position + 1
@@ -319,13 +318,9 @@ class SqlMachine:
                 try:
                     result, encoded = encoder.run(statements, statement)
                 except StatementError as error:
-                    may_go_on = request.each and statements.can_continue_after_error
-                    if not may_go_on or error.code in _REQUEST_LEVEL_CODES:
+                    if not (request.each and statements.can_continue_after_error) or error.code in _REQUEST_LEVEL_CODES:
                         raise
-                    encoder.count(statements, len(error.message))
-                    response.refused.append(values.encode_error(error))
-                    results.add()
-                    kept = statements.tables_written_despite(error)
+                    kept = _record_refusal(statements, encoder, response, error)
                     writes, tables = writes or kept != NO_TABLES, union_tables(tables, kept)
                     continue
                 intent.after_statement(writes=result.may_have_written)
@@ -337,8 +332,7 @@ class SqlMachine:
                     position = len(results)
             if tables is None:
                 self.stamp_sqlite_version_after_ddl(session)
-            written = _end_request(statements, results)
-            if written and results:
+            if (written := _end_request(statements, results)) and results:
                 results[-1].total_changes += written
         finally:  # a failed request also shares its transaction with other requests
             statements.reset_transaction_pragmas()
@@ -424,6 +418,16 @@ def _start_unless_ended(deadline: CpuDeadline) -> None:
     if deadline.stopped:  # interrupted, cancelled or revoked while queued
         raise whole_request_error(SQLITE_INTERRUPT, "interrupted", pb.Reason.INTERRUPTED_BY_CLIENT)
     deadline.start_lazily()
+
+
+def _record_refusal(
+    statements: StatementRunner, encoder: values.ResultEncoder, response: pb.ExecuteResponse, error: StatementError
+) -> TableSet:
+    """Add the error of a statement to a response that continues, and return the tables that it may have changed."""
+    encoder.count(statements, len(error.message))
+    response.refused.append(values.encode_error(error))
+    response.results.add()
+    return statements.tables_written_despite(error)
 
 
 def _run_repetitions(statements: StatementRunner, command: SqlCommand, response: pb.ExecuteResponse) -> TableSet:
