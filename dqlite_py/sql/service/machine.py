@@ -292,7 +292,7 @@ class SqlMachine:
             )
 
     def _run(self, session: SqlConnection, command: SqlCommand, version: int) -> SqlOutcome:
-        request, cpu_deadline = command.request, command.cpu_deadline
+        request, cpu_deadline, intent = command.request, command.cpu_deadline, self.write_intent
         _start_unless_ended(cpu_deadline)
         statements = StatementRunner(
             session,
@@ -304,7 +304,6 @@ class SqlMachine:
             may_write=True,
             registered=values.decode_registered_names(request),
         )
-        intent = self.write_intent
         before_bytes = intent.begin_request(session)
         response, writes, encoder = pb.ExecuteResponse(), False, values.ResultEncoder(MAX_RESULT_BYTES)
         tables: TableSet = NO_TABLES
@@ -325,8 +324,7 @@ class SqlMachine:
                     continue
                 intent.after_statement(writes=result.may_have_written)
                 results.append(encoded)
-                writes |= result.may_have_written
-                tables = union_tables(tables, result.written_tables)
+                writes, tables = writes or result.may_have_written, union_tables(tables, result.written_tables)
                 if position < len(queued) and queued[position].sql == statement.sql and statements.can_repeat(result):
                     tables = union_tables(tables, _run_repetitions(statements, command, response))
                     position = len(results)

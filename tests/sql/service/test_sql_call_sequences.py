@@ -112,6 +112,15 @@ def test_a_statement_that_fails_halfway_reports_its_counters(database: Database)
         assert error.counters == pb.Result(last_insert_rowid=2, changes=2, total_changes=2)
 
 
+def test_statements_with_one_text_have_their_own_results_and_errors(database: Database) -> None:
+    sql = "INSERT INTO item(a) VALUES (?)"
+    statements = [statement(sql, *runs) for runs in ([(1,)], [(2,)], [(3,), (4,)], [(5,)], [(6,)])]
+    error = database.execute(*statements, statement(sql, (None,)), statements[0]).error
+    assert (error.name, error.statement, error.reason) == ("SQLITE_CONSTRAINT_NOTNULL", 5, pb.NO_REASON)
+    counters = [(one.rows_affected, one.last_insert_rowid) for one in database.execute(*statements).results]
+    assert counters == [(1, 1), (1, 2), (2, 4), (1, 5), (1, 6)]
+
+
 def test_a_refused_statement_keeps_the_counters_of_the_previous_one(database: Database) -> None:
     statements = "INSERT INTO item(a) VALUES (1), (1)", "CREATE UNIQUE INDEX by_a ON item(a)"
     (refused,) = database.execute(*statements, each=True).refused
