@@ -146,8 +146,7 @@ def _run_direct_query(
     plan = (_plan_cached if len(sql) <= MAX_CACHED_SQL_CHARS else _plan)(sql, authorizer.state.is_in_other_zone)
     if plan is None:
         return None
-    (rewritten, can_cache), tracer = plan, _SingleStatementTracer(authorizer)
-    cursor = connection.cursor()
+    (rewritten, can_cache), tracer, cursor = plan, _SingleStatementTracer(authorizer), connection.cursor()
     cursor.exec_trace = tracer
     try:
         if not can_cache:
@@ -162,11 +161,8 @@ def _run_direct_query(
             # Only the first step reveals a schema change. The query's open cursor now holds that schema.
             authorizer.final_table_access(connection, needs_program=False)
             authorizer.refuse_zone_modifiers((parameters,))
-        if inline is None:
-            rows = fetch_direct_result(cursor)
-        else:
-            is_narrow = len(tracer.columns or ()) <= MAX_INLINE_COLUMNS
-            rows = fetch_direct_result(cursor, MAX_INLINE_RESULT_BYTES) if is_narrow else None
+        is_too_wide = inline is not None and len(tracer.columns or ()) > MAX_INLINE_COLUMNS
+        rows = None if is_too_wide else fetch_direct_result(cursor, None if inline is None else MAX_INLINE_RESULT_BYTES)
         if authorizer.call_count != tracer.authorizer_calls:
             tracer.columns = describe_statement(connection, rewritten, parameters, USER_STATEMENT_FLAG)
         touched = authorizer.final_table_access(connection, needs_program=inline is not None)
@@ -180,14 +176,19 @@ def _run_direct_query(
             return None
     except BaseException as error:
         cursor.close(True)  # or the traceback would keep the read transaction open
-        was_stopped = inline is not None and (inline.stop_reason is not None or isinstance(error, apsw.InterruptError))
-        is_foreign = isinstance(error, apsw.Error) and not (was_stopped or is_caused_by_statement(error))
-        if is_foreign or not isinstance(error, (*TRANSLATED_ERRORS, TypeError)):
+        if not _is_failure_of_query(error, inline):
             raise
         return None
     finally:
         authorizer.enabled = False
     return DirectQueryResult(tracer.columns or (), rows, touched.read_tables if touched.has_program else None)
+
+
+def _is_failure_of_query(error: BaseException, inline: SupervisedStatement | None) -> bool:
+    """Return whether the query or one of its limits has caused ``error``."""
+    was_stopped = inline is not None and (inline.stop_reason is not None or isinstance(error, apsw.InterruptError))
+    is_foreign = isinstance(error, apsw.Error) and not (was_stopped or is_caused_by_statement(error))
+    return not is_foreign and isinstance(error, (*TRANSLATED_ERRORS, TypeError))
 
 
 def fetch_direct_result(cursor: Iterable[Row], max_bytes: int | None = None) -> list[Row] | None:

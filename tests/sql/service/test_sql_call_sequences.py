@@ -115,9 +115,14 @@ def test_a_statement_that_fails_halfway_reports_its_counters(database: Database)
 def test_statements_with_one_text_have_their_own_results_and_errors(database: Database) -> None:
     sql = "INSERT INTO item(a) VALUES (?)"
     statements = [statement(sql, *runs) for runs in ([(1,)], [(2,)], [(3,), (4,)], [(5,)], [(6,)])]
-    error = database.execute(*statements, statement(sql, (None,)), statements[0]).error
+
+    def execute(*more: pb.Statement) -> pb.ExecuteResponse:
+        request = pb.ExecuteRequest(database=database.name, statements=[*statements, *more])
+        return database.client.call("Execute", request)
+
+    error = execute(statement(sql, (None,)), statements[0]).error
     assert (error.name, error.statement, error.reason) == ("SQLITE_CONSTRAINT_NOTNULL", 5, pb.NO_REASON)
-    counters = [(one.rows_affected, one.last_insert_rowid) for one in database.execute(*statements).results]
+    counters = [(one.rows_affected, one.last_insert_rowid) for one in execute().results]
     assert counters == [(1, 1), (1, 2), (2, 4), (1, 5), (1, 6)]
 
 

@@ -137,7 +137,7 @@ def _required(message: Any, name: str, kind: type[T]) -> T:
     value: Any = message.get(name)
     if type(value) is not kind:
         raise _malformed(f"the field {name} " + ("is missing" if value is None else f"must be {_TYPE_NAMES[kind]}"))
-    if type(value) is str and not value.isascii():
+    if isinstance(value, str) and not value.isascii():
         try:
             value.encode()
         except UnicodeError:
