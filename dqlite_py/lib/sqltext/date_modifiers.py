@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -48,6 +49,11 @@ class _Modifier(NamedTuple):
     start: int  # the position of its first token
     end: int
     is_in_default: bool
+
+
+def is_zone_chosen() -> bool:
+    """Return whether the operator has chosen the zone of these modifiers for clients that send none, by setting TZ."""
+    return "TZ" in os.environ
 
 
 def find_zone_modifiers(sql: str, *, only_defaults: bool = False) -> ModifierKind:

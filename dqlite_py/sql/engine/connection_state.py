@@ -7,13 +7,13 @@ foreign key, so the requests of one batch may use different settings.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 import apsw
 
+from dqlite_py.lib.sqltext.date_modifiers import is_zone_chosen
 from dqlite_py.lib.system.time_zone import local_zone_checksum
 
 
@@ -148,8 +148,7 @@ class ConnectionStateEmulator:
         self.drops_without_cascade = keys is None or (state.has_read_default_keys and self._default_foreign_keys)
         self.qualify_columns = state.qualify_columns
         self.is_stateless_client = state.is_stateless_client
-        # Only the operator can choose a zone for the clients that send none.
-        self.is_in_other_zone = state.time_zone != local_zone_checksum() if state.time_zone else "TZ" not in os.environ
+        self.is_in_other_zone = state.time_zone != local_zone_checksum() if state.time_zone else not is_zone_chosen()
         if keys is None:
             keys = self._default_foreign_keys or state.is_stateless_client
         wanted = (keys, *state[1:4])
