@@ -46,10 +46,12 @@ def _event_statements(source: str, condition: str = "") -> tuple[str, str]:
 
 
 _EVENTS_BY_ID = _event_statements("json_each(?2) AS wanted CROSS JOIN revisions AS new ON new.id=wanted.value")
+# ?4 has a bit for each wanted type of event.
+_OF_SPAN = f"WHERE new.id>=?2 AND new.id<?3 AND ?4>>(new.id&{TOMBSTONE_BIT})&1"
 # The unary plus keeps SQLite from choosing the index on keys, which would sort every match.
 _EVENTS_OF_KEY, _EVENTS_OF_RANGE, _EVENTS_OF_OPEN_RANGE = (
-    _event_statements("revisions AS new", f"WHERE new.id>=?2 AND new.id<?3 AND {keys} ORDER BY new.id")
-    for keys in ("new.key=?4", "+new.key>=?4 AND +new.key<?5", "+new.key>=?4")
+    _event_statements("revisions AS new", f"{_OF_SPAN} AND {keys} ORDER BY new.id")
+    for keys in ("new.key=?5", "+new.key>=?5 AND +new.key<?6", "+new.key>=?5")
 )
 _CHANGED_KEYS = "SELECT id, key FROM revisions WHERE id>=? AND id<? ORDER BY id"
 # Seeks the last row of each revision, whose sub revision is the number of rows before it.
@@ -100,18 +102,19 @@ class HistoryReader:
         return started
 
     def read_events(
-        self, session: SqlConnection, key: bytes, range_end: bytes, span: RowSpan, prev_kv_floor: int
+        self, session: SqlConnection, watch_filter: WatchFilter, span: RowSpan, prev_kv_floor: int
     ) -> Iterable[EncodedEvent]:
-        """Lazily return the events of a key range among the history rows ``span``, in order.
+        """Lazily return the events among the history rows ``span`` that pass the filter, in order.
 
-        ``range_end`` is as in a range request. An event above the revision ``prev_kv_floor`` includes
-        the version that its key had before that revision, unless compaction has deleted it.
+        If the filter asks for it, an event above the revision ``prev_kv_floor`` includes the version
+        that its key had before that revision, unless compaction has deleted it.
         """
+        key, range_end, excluded_types, with_prev_kv = watch_filter
+        types = sum(1 << one for one in (kv_pb2.Event.PUT, kv_pb2.Event.DELETE) if one not in excluded_types)
+        bindings = (prev_kv_floor if with_prev_kv else NO_PREV_KV, *span, types, key)
         if range_end and range_end != OPEN_RANGE_END:
-            return _encode_events(session, _EVENTS_OF_RANGE, (prev_kv_floor, *span, key, range_end))
-        return _encode_events(
-            session, _EVENTS_OF_OPEN_RANGE if range_end else _EVENTS_OF_KEY, (prev_kv_floor, *span, key)
-        )
+            return _encode_events(session, _EVENTS_OF_RANGE, (*bindings, range_end))
+        return _encode_events(session, _EVENTS_OF_OPEN_RANGE if range_end else _EVENTS_OF_KEY, bindings)
 
     def read_events_by_id(
         self, session: SqlConnection, row_ids: list[int], prev_kv_floor: int
@@ -142,15 +145,13 @@ class HistoryReader:
 
         The result is smaller than ``max_bytes``, unless it is a single event.
         """
-        key, range_end, excluded_types, with_prev_kv = watch_filter
         fields: list[bytes] = []
         size_bytes = 0
-        for row_id, _, field in self.read_events(session, key, range_end, span, 0 if with_prev_kv else NO_PREV_KV):
-            if row_id & TOMBSTONE_BIT not in excluded_types:
-                size_bytes += len(field)
-                if fields and size_bytes >= max_bytes:
-                    return EncodedHistoryRows(len(fields), b"".join(fields), row_id)
-                fields.append(field)
+        for row_id, _, field in self.read_events(session, watch_filter, span, 0):
+            size_bytes += len(field)
+            if fields and size_bytes >= max_bytes:
+                return EncodedHistoryRows(len(fields), b"".join(fields), row_id)
+            fields.append(field)
         return EncodedHistoryRows(len(fields), b"".join(fields), span.end_id)
 
 
@@ -160,7 +161,8 @@ def _encode_events(
     """Run one of the ``_event_statements``, and yield an event for each row. The first binding is the floor.
 
     All rows pass through one message, because creating a message costs more than filling it. The
-    message keeps the memory of every value until the iterator is dropped.
+    message keeps the memory of every value until the iterator is dropped, so the caller must limit
+    the total size of the events that it takes.
     """
     response = rpc.WatchResponse()
     event = response.events.add()
@@ -214,11 +216,10 @@ def read_event_chunk(
     revision ``prev_kv_floor`` do not include the key's previous value. Raises Compacted if the first
     revision has been compacted.
     """
-    key, range_end, excluded_types, with_prev_kv = watch_filter
     first, end = span[0], min(span[1] + 1, span[0] + REVISIONS_PER_SCAN)
-    floor = max(prev_kv_floor if with_prev_kv else NO_PREV_KV, history.oldest_complete_revision(session, first))
+    floor = max(prev_kv_floor, history.oldest_complete_revision(session, first))
     rows = RowSpan(first << MAIN_REVISION_SHIFT, end << MAIN_REVISION_SHIFT)
-    return _take_chunk(history.read_events(session, key, range_end, rows, floor), end, max_bytes, excluded_types)
+    return _take_chunk(history.read_events(session, watch_filter, rows, floor), end, max_bytes)
 
 
 def read_watched_chunk(
@@ -250,13 +251,13 @@ def read_watched_chunk(
             row_ids.append(row_id)
     if not row_ids:
         return EventChunk([], end)
-    return _take_chunk(history.read_events_by_id(session, row_ids, prev_kv_floor), end, CHUNK_BYTES, frozenset())
+    return _take_chunk(history.read_events_by_id(session, row_ids, prev_kv_floor), end, CHUNK_BYTES)
 
 
-def _take_chunk(events: Iterable[EncodedEvent], end: int, max_bytes: int, excluded_types: frozenset[int]) -> EventChunk:
+def _take_chunk(events: Iterable[EncodedEvent], end: int, max_bytes: int) -> EventChunk:
     """Return the first whole revisions of ``events``, which are all events before the revision ``end``."""
     taken: list[EncodedEvent] = []
-    revisions = size_bytes = current = rows = earlier_events = earlier_bytes = 0
+    revisions = size_bytes = current = earlier_events = earlier_bytes = 0
     try:
         for event in events:
             revision = event[0] >> MAIN_REVISION_SHIFT
@@ -264,12 +265,11 @@ def _take_chunk(events: Iterable[EncodedEvent], end: int, max_bytes: int, exclud
                 if revisions >= REVISIONS_PER_CHUNK or size_bytes >= max_bytes:
                     return EventChunk(taken, revision)
                 revisions += 1
-                current, rows, earlier_events, earlier_bytes = revision, 0, len(taken), size_bytes
-            elif (rows := rows + 1) >= MAX_REVISION_EVENTS or size_bytes - earlier_bytes > MAX_REVISION_BYTES:
+                current, earlier_events, earlier_bytes = revision, len(taken), size_bytes
+            elif len(taken) - earlier_events >= MAX_REVISION_EVENTS or size_bytes - earlier_bytes > MAX_REVISION_BYTES:
                 return EventChunk(taken[:earlier_events], revision, is_next_large=True)
-            if event[0] & TOMBSTONE_BIT not in excluded_types:
-                taken.append(event)
-                size_bytes += len(event[2])
+            taken.append(event)
+            size_bytes += len(event[2])
     finally:
         del events  # otherwise a traceback would keep its read transaction open
     return EventChunk(taken, end)

@@ -12,7 +12,7 @@ from dqlite_py.etcd.kv import commands, store
 from dqlite_py.etcd.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.etcd.kv.machine import EtcdStateMachine
 from dqlite_py.etcd.kv.revision_scan import RowSpan
-from dqlite_py.etcd.watch.history import HistoryReader
+from dqlite_py.etcd.watch.history import HistoryReader, WatchFilter
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.fakes.single_etcd import ALL, SingleEtcd, op_put
@@ -244,7 +244,7 @@ def test_a_corrupt_cluster_refuses_every_write(etcd: SingleEtcd) -> None:
 # --- history -----------------------------------------------------------------------------------
 def read_events(etcd: SingleEtcd, key: bytes, end: bytes, first: int, last: int) -> list[kv_pb2.Event]:
     span = RowSpan(store.row_id(first, 0, 0), store.first_row_id_after_revision(last))
-    events = HistoryReader().read_events(etcd.replica.session, key, end, span, 0)
+    events = HistoryReader().read_events(etcd.replica.session, WatchFilter(key, end, with_prev_kv=True), span, 0)
     return list(rpc.WatchResponse.FromString(b"".join(field for _, _, field in events)).events)
 
 

@@ -9,6 +9,8 @@ import pytest
 
 from dqlite_py.etcd.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.etcd.kv.machine import EtcdStateMachine
+from dqlite_py.etcd.kv.revision_scan import RowSpan
+from dqlite_py.etcd.kv.store import MAIN_REVISION_SHIFT, UNBOUNDED_ID
 from dqlite_py.etcd.watch import history
 from dqlite_py.etcd.watch.history import HistoryReader, WatchFilter, read_event_chunk, read_watched_chunk
 from dqlite_py.etcd.watch.hub import WatchHub, WatchLimits
@@ -100,6 +102,19 @@ def test_skipping_unwatched_keys_leaves_the_other_events_unchanged(monkeypatch: 
             assert read_watched_chunk(reader, bool, *span, 0, session) == (events[:3], 3, False)
     assert read_event_chunk(session, reader, all_keys, span, 1, 0) == (events[:3], 3, False)
     assert not session.txn_state(), "a read that ends early must close its cursor"
+
+
+@pytest.mark.parametrize(("excluded", "revisions"), [({0}, [3]), ({1}, [2, 4]), ({0, 1}, []), ({7}, [2, 3, 4])])
+def test_events_that_a_filter_excludes_are_never_encoded(excluded: set[int], revisions: list[int]) -> None:
+    """They count toward no limit, so their values would otherwise take unbounded memory."""
+    etcd = SingleEtcd()
+    etcd.put(b"a", b"1")
+    etcd.delete(b"a")
+    etcd.put(b"a", b"2")
+    for end in (b"", b"b", b"\0"):
+        wanted = WatchFilter(b"a", end, frozenset(excluded), with_prev_kv=True)
+        events = HistoryReader().read_events(etcd.replica.session, wanted, RowSpan(0, UNBOUNDED_ID), 0)
+        assert [row_id >> MAIN_REVISION_SHIFT for row_id, _, _ in events] == revisions
 
 
 def test_the_limit_for_a_read_on_the_event_loop_counts_the_rows_of_all_revisions(

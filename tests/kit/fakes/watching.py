@@ -10,7 +10,7 @@ from typing import Any
 from dqlite_py.errors import Compacted
 from dqlite_py.etcd.kv.revision_scan import RowSpan
 from dqlite_py.etcd.kv.store import MAIN_REVISION_SHIFT, row_id
-from dqlite_py.etcd.watch.history import EncodedEvent
+from dqlite_py.etcd.watch.history import EncodedEvent, WatchFilter
 from dqlite_py.etcd.watch.hub import WatchHub
 from dqlite_py.etcd.watch.stream import AuthorizeWatch, allow_all_watches
 from dqlite_py.lib.http.grpc.service import as_message_list
@@ -81,11 +81,13 @@ class FakeStore:
             raise Compacted
         return self.compact_started
 
-    def read_events(
-        self, session: Any, key: bytes, range_end: bytes, span: RowSpan, prev_kv_floor: int
-    ) -> Iterator[EncodedEvent]:
+    def read_events(self, session: Any, wanted: WatchFilter, span: RowSpan, floor: int) -> Iterator[EncodedEvent]:
         rows = self._rows(span.first_id >> MAIN_REVISION_SHIFT, (span.end_id >> MAIN_REVISION_SHIFT) - 1)
-        return (encoded(number, one, prev_kv_floor) for number, one in rows if inside(one.key, key, range_end))
+        return (
+            encoded(number, change, floor if wanted.with_prev_kv else change.revision)
+            for number, change in rows
+            if inside(change.key, wanted.key, wanted.range_end) and change.is_delete not in wanted.excluded_types
+        )
 
     def read_changed_keys(self, session: Any, first: int, last: int) -> list[tuple[int, bytes]]:
         return [(number, change.key) for number, change in self._rows(first, last)]
