@@ -124,7 +124,7 @@ def execute_encoded_range(
         response.count = counts.count_keys(view, request.key, request.range_end, bound)
         left = response.count - scan.keys_sent
         counts.put(scan.rows.last_key + b"\0", request.range_end, bound, left)
-    return EncodedRangeResponse(response, scan.rows.chunks)
+    return EncodedRangeResponse(response, scan.rows.chunks) if scan.keys_sent else response
 
 
 def _likely_exceeds(
