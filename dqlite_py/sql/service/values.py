@@ -37,10 +37,7 @@ def decode_parameter_set(run: pb.Parameters) -> Parameters:
     """Decode positional parameters into a tuple, or named parameters into a dict."""
     # An unset field is false, and reading it is much cheaper than asking which field is set. Iterating over a
     # slice avoids the IndexError that ends the iteration over a repeated field.
-    positional = [
-        one.integer or one.text or one.real or one.blob or getattr(one, one.WhichOneof("kind") or "null", None)
-        for one in run.positional[:]
-    ]
+    positional = [one.integer or one.text or one.real or one.blob or decode_value(one) for one in run.positional[:]]
     return tuple(positional) or _named_values(run) or ()
 
 
