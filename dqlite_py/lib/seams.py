@@ -60,6 +60,10 @@ def delay_to_next_multiple(now_s: float, interval_s: float) -> float:
     return left_s if left_s > interval_s / 8 else left_s + interval_s  # a timer may fire slightly early
 
 
+JobCallback = Callable[[T | None, BaseException | None], None]
+"""Receives a job's result and None, or None and its exception."""
+
+
 class Worker(Protocol):
     """One thread that runs jobs in the order given, off the event loop."""
 
@@ -73,12 +77,18 @@ class Worker(Protocol):
         Jobs run one at a time, in order. Cancelling the future does not stop a queued job.
         """
 
-    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run a very short ``job`` on the calling thread if the worker is idle, or else queue it.
+    def start(self, job: Callable[[], T], done: JobCallback[T]) -> None:
+        """Queue ``job`` like ``run``, and call ``done`` on the event loop when it has ended.
 
-        Return a future for the job's result. If the job ran inline, the future is already done. The
-        worker is idle if all earlier jobs have finished and their futures are done. An
-        implementation may queue the job even then.
+        That saves the event loop iteration which a future needs to run its callbacks.
+        """
+
+    @property
+    def may_run_inline(self) -> bool:
+        """Whether ``run_inline`` may be called now. That needs an open and idle worker, but can be false even then."""
+
+    def run_inline(self, job: Callable[[], T]) -> T:
+        """Run ``job`` on the event loop in place of the worker, and return its result.
 
         Use this for a job that takes well under a millisecond and rarely waits for the disk. A
         thread switch would take longer than such a job.
@@ -95,7 +105,7 @@ class Worker(Protocol):
 
 
 class GuardedWorker(ABC):
-    """A ``Worker`` that passes each job through ``_run``, for example to translate its errors."""
+    """A ``Worker`` that passes each job through ``run_inline``, for example to translate its errors."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -106,16 +116,21 @@ class GuardedWorker(ABC):
         return self._worker.is_idle
 
     @abstractmethod
-    def _run(self, job: Callable[[], T]) -> T:
-        """(on the worker thread) Call ``job``, and return its result."""
+    def run_inline(self, job: Callable[[], T]) -> T:
+        """Call ``job`` on the current thread, and return its result."""
 
     def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Queue ``job``; see ``Worker.run``."""
-        return self._worker.run(partial(self._run, job))
+        return self._worker.run(partial(self.run_inline, job))
 
-    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run or queue ``job``; see ``Worker.run_inline_if_idle``."""
-        return self._worker.run_inline_if_idle(partial(self._run, job))
+    def start(self, job: Callable[[], T], done: JobCallback[T]) -> None:
+        """Queue ``job``; see ``Worker.start``."""
+        self._worker.start(partial(self.run_inline, job), done)
+
+    @property
+    def may_run_inline(self) -> bool:
+        """Whether ``run_inline`` may be called now."""
+        return self._worker.may_run_inline
 
     def expedite(self) -> None:
         """Give the queued jobs a thread; see ``Worker.expedite``."""

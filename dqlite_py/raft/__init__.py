@@ -28,26 +28,22 @@ from dqlite_py.raft.errors import (
     SnapshotTemporarilyUnavailable,
 )
 from dqlite_py.raft.messages import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     NO_LIMIT,
     ConfState,
     Entry,
     EntryKind,
     HardState,
+    LogWrite,
     Message,
     MessageKind,
     ReadState,
     Role,
     Snapshot,
-    SoftState,
 )
 from dqlite_py.raft.progress import Progress, ProgressState
-from dqlite_py.raft.rawnode import RawNode, Ready
+from dqlite_py.raft.rawnode import RawNode
 
 __all__ = [
-    "LOCAL_APPEND_THREAD",
-    "LOCAL_APPLY_THREAD",
     "NO_LIMIT",
     "AcknowledgedEntriesLost",
     "CommittedEntryConflict",
@@ -66,6 +62,7 @@ __all__ = [
     "LocalMessageFromPeer",
     "LogCompacted",
     "LogReader",
+    "LogWrite",
     "Message",
     "MessageKind",
     "PeerLogDiverged",
@@ -79,11 +76,9 @@ __all__ = [
     "RawNodeConfig",
     "ReadOnlyMode",
     "ReadState",
-    "Ready",
     "Role",
     "Snapshot",
     "SnapshotTemporarilyUnavailable",
-    "SoftState",
     "TraceEvent",
     "decode_conf_change",
     "encode_conf_change",

@@ -102,10 +102,9 @@ class RawNodeConfig:
     heartbeat_tick: int = 1
     applied: int = 0
     term_floor: int = 0
-    async_storage_writes: bool = False
     max_size_per_message_bytes: int = 1 << 20
     max_probe_bytes: int = NO_LIMIT  # of entries in an append to a follower that is being probed
-    max_committed_bytes_per_ready: int = NO_LIMIT
+    max_applying_bytes: int = NO_LIMIT
     max_uncommitted_bytes: int = NO_LIMIT
     max_inflight_messages: int = 256
     max_inflight_bytes: int = 0
@@ -124,22 +123,22 @@ class RawNodeConfig:
     step_down_on_removal: bool = False
     # Report the applied index in vote responses; see ``election.learn_commit_from_voter``.
     commit_in_vote_responses: bool = False
-    # With asynchronous storage: whether a committed entry may be applied before this member has stored it.
+    # Whether a committed entry may be applied before this member has stored it.
     may_apply_unstable: Callable[[Entry], bool] | None = None
     is_witness: bool = False
     trace: Callable[[TraceEvent], None] | None = None
 
     def validate(self) -> None:
         """Raise ValueError if a member with these settings could not work."""
-        if self.id <= 0 or self.id >= (1 << 64) - 2:
-            raise ValueError("a member id must be positive and not a storage pseudo id")
+        if self.id <= 0 or self.id >= 1 << 64:
+            raise ValueError("a member id must be a positive number of 64 bits")
         if self.heartbeat_tick <= 0 or self.election_tick <= self.heartbeat_tick:
             raise ValueError("election_tick must be greater than heartbeat_tick, both positive")
         if self.max_inflight_messages <= 0 or self.max_pending_reads <= 0:
             raise ValueError("limits on messages and reads must be positive")
         if 0 < self.max_inflight_bytes < self.max_size_per_message_bytes:
             raise ValueError("max_inflight_bytes must hold at least one whole message")
-        if self.max_committed_bytes_per_ready <= 0 or self.max_uncommitted_bytes <= 0:
+        if self.max_applying_bytes <= 0 or self.max_uncommitted_bytes <= 0:
             raise ValueError("limits on committed and uncommitted bytes must be positive")
         if self.read_only is ReadOnlyMode.LEASE_BASED and not self.check_quorum:
             raise ValueError("lease-based reads need check_quorum")

@@ -39,7 +39,9 @@ def _handle_append(raft: RaftState, message: Message) -> None:
     else:
         last = log.try_append(message.index, message.log_term, message.entries, message.commit)
     if last is not None:
-        responses.append(Message(_APP_RESP, to=message.from_, from_=raft.id, term=raft.term, index=last))
+        responses.append(
+            Message(_APP_RESP, message.from_, raft.id, raft.term, 0, last, context=raft.append_response_context)
+        )
         return
     _require_same_history(raft, message.index, message.log_term)
     raft.trace("rejected MsgApp", log=log, message=message)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final, NoReturn
 
 from dqlite_py.raft.confchange import ConfChangeV2, VoteResult, as_v2, decode_conf_change
@@ -29,7 +29,7 @@ from dqlite_py.raft.messages import (
 from dqlite_py.raft.progress import Progress, ProgressState
 from dqlite_py.raft.state import RaftState
 
-_APP, _NORMAL = MessageKind.APP, EntryKind.NORMAL
+_APP, _COMMIT, _NORMAL = MessageKind.APP, MessageKind.COMMIT, EntryKind.NORMAL
 _PROBE, _REPLICATE, _SNAPSHOT = ProgressState
 
 _Batch = tuple[int, tuple[Entry, ...]]
@@ -198,18 +198,7 @@ def _try_send_append(
     if progress.state is _PROBE and payload_bytes(entries) > raft.config.max_probe_bytes:
         entries = ()
         progress.flow_paused = True
-    raft.messages.append(
-        Message(
-            _APP,
-            to=to,
-            from_=raft.id,
-            term=raft.term,
-            log_term=previous_term,
-            index=start - 1,
-            entries=entries,
-            commit=log.committed,
-        )
-    )
+    raft.messages.append(Message(_APP, to, raft.id, raft.term, previous_term, start - 1, entries, log.committed))
     progress.record_sent(entries, log.committed)
     return True
 
@@ -242,36 +231,27 @@ def send_log_start_probe(raft: RaftState, to: int) -> None:
     )
 
 
-def build_commit_notices(raft: RaftState, only: int = 0) -> list[Message]:
+def build_commit_notices(raft: RaftState, only: Container[int] | None = None) -> list[Message]:
     """Return COMMIT messages for the followers that have not been sent the commit index yet.
 
     Only followers in the REPLICATE state get one: they have, or will soon have, the entries before
     ``next``. A follower that lacks those entries ignores the COMMIT, and the next heartbeat reveals
     the gap. Other followers learn the commit index as they catch up.
 
-    If ``only`` is a member's id, no other follower gets a message.
+    Followers that are not in ``only`` get no message.
     """
-    if not only:
-        raft.has_unsent_commit = False
+    raft.has_unsent_commit = False
     log, notices = raft.log, []
     for peer in raft.peer_ids:
-        if only and peer != only:
-            continue
         progress = raft.progress[peer]
         previous = progress.next - 1
         if progress.state is not _REPLICATE or progress.sent_commit >= min(log.committed, previous):
             continue
-        notices.append(
-            Message(
-                MessageKind.COMMIT,
-                to=peer,
-                from_=raft.id,
-                term=raft.term,
-                log_term=log.last_term if previous == log.last else log.term_or_zero(previous),
-                index=previous,
-                commit=log.committed,
-            )
-        )
+        if only is not None and peer not in only:
+            raft.has_unsent_commit = True
+            continue
+        previous_term = log.last_term if previous == log.last else log.term_or_zero(previous)
+        notices.append(Message(_COMMIT, peer, raft.id, raft.term, previous_term, previous, (), log.committed))
         progress.sent_commit = log.committed
     return notices
 

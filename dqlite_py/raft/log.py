@@ -48,7 +48,7 @@ class RaftLog:
         self.snapshot_in_progress = False
         self._max_applying_bytes = max_applying_bytes
         self._applying_bytes = 0
-        self._applying_paused = False
+        self.is_applying_paused = False
         self._trace = trace
         self._may_apply_unstable = may_apply_unstable
 
@@ -269,42 +269,29 @@ class RaftLog:
             self.snapshot_in_progress = False
 
     # --- applying -----------------------------------------------------------------------------
-    def max_appliable(self, allow_unstable: bool) -> int:
-        """Return the last log index that may be applied.
-
-        The entry must be committed. Unless ``allow_unstable`` is set, it must also be durable on
-        this member, or pass ``may_apply_unstable``.
-        """
-        if allow_unstable or self.committed < self.offset:
+    def max_appliable(self) -> int:
+        """Return the last index that is committed, and either durable here or allowed by ``may_apply_unstable``."""
+        if self.committed < self.offset:
             return self.committed
         index, may_apply = max(self.applying, self.offset - 1), self._may_apply_unstable
         while may_apply and index < self.committed and may_apply(self.unstable[index + 1 - self.offset]):
             index += 1
         return index
 
-    def has_next_committed(self, allow_unstable: bool) -> bool:
-        """Return whether ``next_committed`` would return entries."""
-        return (
-            self.applying < self.committed  # usually false, and cheaper than the other conditions
-            and not self._applying_paused
-            and self.applying < self.max_appliable(allow_unstable)
-            and self.snapshot is None
-        )
-
-    def next_committed(self, allow_unstable: bool) -> tuple[Entry, ...]:
-        """Return the next committed entries to apply, and mark them as being applied.
+    def next_committed(self) -> tuple[Entry, ...]:
+        """Return the next committed entries to apply, if any, and mark them as being applied.
 
         The total size of the entries being applied is limited, so some may be left for a later
         call. See ``max_appliable`` for entries that are not yet durable on this member.
         """
-        limit = 0 if self._applying_paused else self.max_appliable(allow_unstable)
+        limit = 0 if self.is_applying_paused else self.max_appliable()
         if self.snapshot is not None or self.applying >= limit:
             return ()
         left_bytes = self._max_applying_bytes - self._applying_bytes
         entries = self.slice(self.applying + 1, limit + 1, left_bytes)
         self.applying = entries[-1].index
         self._applying_bytes += entries_size_bytes(entries)
-        self._applying_paused = self._applying_bytes >= self._max_applying_bytes or self.applying < limit
+        self.is_applying_paused = self._applying_bytes >= self._max_applying_bytes or self.applying < limit
         return entries
 
     def applied_to(self, index: int, done_bytes: int) -> None:
@@ -319,7 +306,7 @@ class RaftLog:
         self._applying_bytes = max(0, self._applying_bytes - done_bytes)
         self.applied = index
         self.applying = max(self.applying, index)
-        self._applying_paused = self._applying_bytes >= self._max_applying_bytes
+        self.is_applying_paused = self._applying_bytes >= self._max_applying_bytes
 
     def has_unapplied_conf_change(self) -> bool:
         """Return whether a membership change is committed but not applied."""

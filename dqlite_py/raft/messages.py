@@ -11,12 +11,6 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, NamedTuple, TypeVar, dataclass_transform
 
-LOCAL_APPEND_THREAD: Final = (1 << 64) - 1
-"""A pseudo member ID. The application writes the content of messages to it to the log."""
-
-LOCAL_APPLY_THREAD: Final = (1 << 64) - 2
-"""A pseudo member ID. Messages to it carry committed entries for the state machine."""
-
 NO_LIMIT: Final = (1 << 62) - 1
 """A size in bytes that no log reaches."""
 
@@ -72,14 +66,6 @@ class Role(IntEnum):
     CANDIDATE = 1
     LEADER = 2
     PRE_CANDIDATE = 3
-
-
-@dataclass(frozen=True, slots=True)
-class SoftState:
-    """The current leader and role, which are reported to the application but not stored."""
-
-    leader_id: int = 0
-    role: Role = Role.FOLLOWER
 
 
 class ConfState(NamedTuple):
@@ -163,7 +149,7 @@ LOCAL_KINDS: Final = frozenset(
         MessageKind.STORAGE_APPLY_RESP,
     }
 )
-"""The message kinds that never cross the network."""
+"""The kinds that etcd-io/raft uses within a process. Here they only reserve their numbers."""
 
 RESPONSE_KINDS: Final = frozenset(
     {
@@ -173,8 +159,6 @@ RESPONSE_KINDS: Final = frozenset(
         MessageKind.UNREACHABLE,
         MessageKind.READ_INDEX_RESP,
         MessageKind.PRE_VOTE_RESP,
-        MessageKind.STORAGE_APPEND_RESP,
-        MessageKind.STORAGE_APPLY_RESP,
     }
 )
 """The message kinds that are ignored when the sender is not in the configuration."""
@@ -200,16 +184,12 @@ KINDS_REQUIRING_TERM: Final = frozenset(
 
 @_value_class
 class Message:
-    """A message between Raft members, or between the Raft core and its storage.
+    """A message between Raft members.
 
-    Messages between members carry the sender's ``term``. The exceptions are forwarded PROP and
+    Messages carry the sender's ``term``. The exceptions are forwarded PROP and
     READ_INDEX messages, which have term 0 and are handled in the leader's current term.
     ``log_term`` and ``index`` identify the log position that the message refers to. A HEARTBEAT
     with ``reject`` set requests no response. In a READ_INDEX, ``log_term`` is the sender's term or 0.
-
-    A STORAGE_APPEND with ``term`` 0 carries no hard state; otherwise ``term``, ``vote`` and
-    ``commit`` are the hard state to store. The ``responses`` of a storage message must be
-    delivered, to this member or to others, only after its content is durable or applied.
     """
 
     kind: MessageKind
@@ -225,12 +205,25 @@ class Message:
     reject: bool = False
     reject_hint: int = 0
     context: bytes = b""
-    responses: tuple[Message, ...] = ()
 
-    @property
-    def hard_state(self) -> HardState | None:
-        """The hard state that a STORAGE_APPEND message asks to store, or None if it has none."""
-        return HardState(self.term, self.vote, self.commit) if self.term else None
+
+@_value_class
+class LogWrite:
+    """What a member must make durable, in this order: ``snapshot``, ``entries``, and ``term`` with ``vote``.
+
+    The entries replace the log from the first one's index on. ``commit`` may be stored later, or lost.
+    ``responses`` make a promise about all this, so they wait until it is durable. ``last_index`` and
+    ``last_term`` identify the end of the log, and are 0 if all entries were durable already.
+    """
+
+    snapshot: Snapshot | None
+    entries: tuple[Entry, ...]
+    term: int
+    vote: int
+    commit: int
+    responses: Sequence[Message]
+    last_index: int
+    last_term: int
 
 
 def payload_bytes(entries: Sequence[Entry]) -> int:
@@ -243,4 +236,7 @@ def payload_bytes(entries: Sequence[Entry]) -> int:
 
 def entries_size_bytes(entries: Sequence[Entry]) -> int:
     """Return the size of the entries for size limits: their data plus a fixed overhead each."""
-    return payload_bytes(entries) + ENTRY_OVERHEAD_BYTES * len(entries)
+    total = 0
+    for entry in entries:
+        total += len(entry.data) + ENTRY_OVERHEAD_BYTES
+    return total

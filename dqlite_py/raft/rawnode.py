@@ -1,13 +1,14 @@
 """``RawNode``, the interface between the Raft core and the application.
 
-The application passes in ticks, messages and proposals, and takes out ``Ready`` batches of work.
-The modules ``election``, ``follower`` and ``leader`` implement the roles.
+The application passes in ticks, messages and proposals, and takes out messages to send, writes for
+the log and entries to apply. DESIGN.md has the contract. The modules ``election``, ``follower``
+and ``leader`` implement the roles.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import ClassVar, NamedTuple
+from collections.abc import Callable, Container, Sequence
+from typing import ClassVar
 
 from dqlite_py.raft.confchange import ConfChange, ConfChangeV2, Configuration, as_v2, encode_conf_change
 from dqlite_py.raft.config import RawNodeConfig
@@ -21,7 +22,7 @@ from dqlite_py.raft.election import (
     start_election,
     trace_vote,
 )
-from dqlite_py.raft.errors import LocalMessageFromPeer, PeerLogDiverged, PeerNotFound, RaftInvariantBroken
+from dqlite_py.raft.errors import LocalMessageFromPeer, PeerLogDiverged, PeerNotFound
 from dqlite_py.raft.follower import FOLLOWER_HANDLERS, FROM_LEADER_HANDLERS
 from dqlite_py.raft.leader import (
     LEADER_HANDLERS,
@@ -38,52 +39,24 @@ from dqlite_py.raft.leader import (
 from dqlite_py.raft.messages import (
     ENTRY_OVERHEAD_BYTES,
     KINDS_REQUIRING_TERM,
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     LOCAL_KINDS,
     RESPONSE_KINDS,
     ConfState,
     Entry,
     EntryKind,
-    HardState,
+    LogWrite,
     Message,
     MessageKind,
-    ReadState,
     Role,
     Snapshot,
-    SoftState,
     payload_bytes,
 )
 from dqlite_py.raft.state import RaftState
 from dqlite_py.raft.witness import check_voter_is_catching_up, transfer_to_best_voter
 
-_APP, _NORMAL = MessageKind.APP, EntryKind.NORMAL
+_NORMAL = EntryKind.NORMAL
 _VOTE_RESPONSES = frozenset({MessageKind.VOTE_RESP, MessageKind.PRE_VOTE_RESP})
 _Handlers = dict[MessageKind, Callable[["RawNode", Message], None]]
-
-
-class Ready(NamedTuple):
-    """A batch of work for the application. DESIGN.md has the complete ordering contract.
-
-    With synchronous storage: make ``snapshot``, ``entries`` and ``hard_state`` durable (fsync if
-    ``must_sync``), then send ``messages``, apply ``committed_entries`` and call ``advance``.
-
-    With asynchronous storage: ``messages`` includes the writes, addressed to LOCAL_APPEND_THREAD,
-    and the entries to apply, addressed to LOCAL_APPLY_THREAD. The other fields only repeat their
-    content. Messages to other members may be sent immediately. Each pseudo thread handles its
-    messages in order, and then delivers their ``responses``.
-
-    ``soft_state`` and ``hard_state`` are None if they are unchanged.
-    """
-
-    soft_state: SoftState | None
-    hard_state: HardState | None
-    read_states: tuple[ReadState, ...]
-    entries: tuple[Entry, ...]
-    snapshot: Snapshot | None
-    committed_entries: tuple[Entry, ...]
-    messages: tuple[Message, ...]
-    must_sync: bool
 
 
 class RawNode(RaftState):
@@ -91,11 +64,7 @@ class RawNode(RaftState):
 
     def __init__(self, config: RawNodeConfig) -> None:
         super().__init__(config)
-        self._async = config.async_storage_writes
-        self._soft_state = (self.leader_id, self.role)
-        self._hard_state = HardState(self.term, self.vote, self.log.committed)
-        self._steps_on_advance: list[Message] = []
-        self._outstanding: Ready | None = None
+        self._taken_term, self._taken_vote = self.term, self.vote  # as of the last ``take_write``
 
     # --- interface for the application ------------------------------------------------------------
     @property
@@ -273,13 +242,13 @@ class RawNode(RaftState):
             self._handle(Message(MessageKind.PROP, from_=self.id, entries=entries))
 
     def step(self, message: Message) -> None:
-        """Handle a message from another member or from this member's storage.
+        """Handle a message from another member, or one that this member has addressed to itself.
 
         The term rules apply first (dissertation 3.3), then the handler of the current role.
-        Messages with term 0 come from this process, or are handled in the leader's current term.
+        Messages with term 0 are handled in the leader's current term.
         Raises:
 
-        - LocalMessageFromPeer for a local message kind, or a missing term, from another member.
+        - LocalMessageFromPeer for a local message kind, or a missing term.
         - PeerNotFound for a response from outside the configuration.
         - PeerLogDiverged for a message from a member with a different history.
         - ProposalDropped for a forwarded proposal that has no effect.
@@ -287,14 +256,12 @@ class RawNode(RaftState):
         - RaftInvariantBroken if continuing would be unsafe.
         """
         kind, sender, term = message.kind, message.from_, message.term
-        if sender not in (LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD):
-            if kind in LOCAL_KINDS or (not term and kind in KINDS_REQUIRING_TERM):
-                name = MessageKind(kind).name
-                raise LocalMessageFromPeer(f"{name} of term {term} from {sender}")
-            if kind in RESPONSE_KINDS and sender not in self.progress and sender != self.id:
-                raise PeerNotFound(f"{sender:x} is not in the configuration")
-            if kind in _VOTE_RESPONSES and message.commit:
-                learn_commit_from_voter(self, message)
+        if kind in LOCAL_KINDS or (not term and kind in KINDS_REQUIRING_TERM):
+            raise LocalMessageFromPeer(f"{MessageKind(kind).name} of term {term} from {sender}")
+        if sender not in self.progress and kind in RESPONSE_KINDS and sender != self.id:
+            raise PeerNotFound(f"{sender:x} is not in the configuration")
+        if kind in _VOTE_RESPONSES and message.commit:
+            learn_commit_from_voter(self, message)
         if term and term != self.term:
             if term < self.term:
                 self._handle_lower_term(message)
@@ -356,192 +323,53 @@ class RawNode(RaftState):
         self._handle(Message(MessageKind.FORGET_LEADER))
 
     # --- work for the application -----------------------------------------------------------------
-    def take_commit_notices(self, only: int = 0) -> list[Message]:
+    def take_commit_notices(self, only: Container[int] | None = None) -> list[Message]:
         """As leader, return COMMIT messages for the followers that do not know the commit index.
 
-        They may be sent immediately. If ``only`` is a member's id, the other followers are left for
-        a later call. See ``RawNodeConfig.defer_commit_notices``.
+        They may be sent immediately. Followers that are not in ``only`` are left for a later call.
+        See ``RawNodeConfig.defer_commit_notices``.
         """
         return build_commit_notices(self, only) if self.role is Role.LEADER else []
 
-    def take_append_messages(self) -> list[Message]:
-        """Remove and return the queued append messages, so that they can be sent early.
+    def take_write(self) -> LogWrite | None:
+        """Return what must be made durable since the last call, if anything. Writes must complete in order.
 
-        Returns an empty list if the queue also has a message of another kind. With asynchronous
-        storage, call this before ``ready``. The leader can then send entries to followers before it
-        prepares its own disk write.
+        A new commit index alone needs no write, because it can be learned again.
         """
-        messages = self.messages
-        for message in messages:
-            if message.kind is not _APP:
-                return []
-        self.messages = []
-        return messages
-
-    def has_ready(self) -> bool:
-        """Return whether ``ready`` would return any work."""
-        log = self.log
-        return bool(
-            self.messages
-            or self.messages_after_append
-            or self.read_states
-            or self._hard_state != (self.term, self.vote, log.committed)
-            or self._soft_state != (self.leader_id, self.role)
+        log, responses = self.log, self.messages_after_append
+        if not (
+            responses
             or log.last >= log.offset_in_progress
+            or self.term != self._taken_term
+            or self.vote != self._taken_vote
             or (log.snapshot is not None and not log.snapshot_in_progress)
-            or (log.applying < log.committed and log.has_next_committed(not self._async))
-        )
-
-    def ready(self, *, writes_first: bool = False) -> Ready:
-        """Return the next batch of work for the application, and mark it as in progress.
-
-        With synchronous storage, call ``advance`` before calling this again.
-
-        With asynchronous storage, ``writes_first`` gives log writes priority over applying entries.
-        If there are entries to write, the committed entries are left for a later call. The leader
-        then gets this member's acknowledgement sooner.
-        """
-        log = self.log
-        entries, snapshot = log.take_unstable_for_write()
-        committed: tuple[Entry, ...] = ()
-        if log.applying < log.committed and not (writes_first and entries):
-            committed = log.next_committed(not self._async)
-        must_sync, hard_state, soft_state = bool(entries), None, None
-        if self._hard_state != (self.term, self.vote, log.committed):
-            # A commit index needs no sync: if it is lost, it is learned again.
-            must_sync = must_sync or self._hard_state[:2] != (self.term, self.vote)
-            self._hard_state = hard_state = HardState(self.term, self.vote, log.committed)
-        if self._soft_state != (self.leader_id, self.role):
-            self._soft_state = self.leader_id, self.role
-            soft_state = SoftState(self.leader_id, self.role)
-        messages, self.messages = self.messages, []
-        after_append, self.messages_after_append = self.messages_after_append, []
-        reads: tuple[ReadState, ...] = ()
-        if self.read_states:
-            reads, self.read_states = tuple(self.read_states), []
-        if not self._async:
-            self._plan_advance(messages, after_append, snapshot, committed)
-        else:
-            if entries or hard_state or snapshot or after_append:
-                messages.append(self._storage_append(entries, hard_state, snapshot, after_append))
-            if committed:
-                messages.append(
-                    Message(
-                        MessageKind.STORAGE_APPLY,
-                        to=LOCAL_APPLY_THREAD,
-                        from_=self.id,
-                        entries=committed,
-                        responses=(self._apply_response(committed),),
-                    )
-                )
-        ready = Ready(soft_state, hard_state, reads, entries, snapshot, committed,
-                      tuple(messages), must_sync)  # fmt: skip
-        if not self._async:
-            self._outstanding = ready
-        return ready
-
-    def _storage_append(
-        self,
-        entries: tuple[Entry, ...],
-        hard_state: HardState | None,
-        snapshot: Snapshot | None,
-        after_append: list[Message],
-    ) -> Message:
-        """Return the STORAGE_APPEND message, which asks storage to make the entries, hard state and
-        snapshot durable.
-
-        The messages in ``after_append`` must wait for that write, so they are attached for delivery
-        when it completes.
-        """
-        if (done := self._append_response(snapshot)) is not None:
-            after_append.append(done)
-        term, vote, commit = hard_state or (0, 0, 0)
-        return Message(
-            MessageKind.STORAGE_APPEND,
-            to=LOCAL_APPEND_THREAD,
-            from_=self.id,
-            entries=entries,
-            term=term,
-            vote=vote,
-            commit=commit,
-            snapshot=snapshot,
-            responses=tuple(after_append),
-        )
-
-    def _append_response(self, snapshot: Snapshot | None) -> Message | None:
-        """Build the message that storage sends back once the pending log writes are durable.
-
-        Returns None if no entries and no snapshot are waiting to become durable.
-
-        The log may change before the message is delivered, so the message carries the current term
-        and the current end of the log (see ``RaftLog``). If the term has changed by then, the
-        message is ignored. To make up for that, a new message accompanies every write while any
-        entry is not durable, even a write without entries.
-        """
-        log = self.log
-        if not log.unstable and snapshot is None:
+        ):
             return None
-        return Message(
-            MessageKind.STORAGE_APPEND_RESP,
-            to=self.id,
-            from_=LOCAL_APPEND_THREAD,
-            term=self.term,
-            index=log.last if log.unstable else 0,
-            log_term=log.last_term if log.unstable else 0,
-            snapshot=snapshot,
-        )
+        self.messages_after_append, self._taken_term, self._taken_vote = [], self.term, self.vote
+        entries, snapshot = log.take_unstable_for_write()
+        last_index, last_term = (log.last, log.last_term) if log.unstable else (0, 0)
+        return LogWrite(snapshot, entries, self.term, self.vote, log.committed, responses, last_index, last_term)
 
-    def _apply_response(self, committed: tuple[Entry, ...]) -> Message:
-        """Build the message that tells the Raft core that the entries ``committed`` are applied.
+    def report_written(self, write: LogWrite) -> None:
+        """Report that ``write`` is durable and readable, and deliver those of its responses that are for this member.
 
-        The message is valid in any term.
+        The entries do not count if the term has changed since, because writes of a later term may be in
+        progress for the same indexes. The write that stores the new term covers them instead. A snapshot
+        is committed in any term.
         """
-        kind = MessageKind.STORAGE_APPLY_RESP
-        return Message(kind, to=self.id, from_=LOCAL_APPLY_THREAD, entries=committed)
+        for response in write.responses:
+            if response.to == self.id:
+                self.step(response)
+        if write.last_index and write.term == self.term:
+            self.log.stable_to(write.last_index, write.last_term)
+        if write.snapshot is not None:
+            self._applied_snapshot(write.snapshot)
 
-    def _plan_advance(
-        self,
-        messages: list[Message],
-        after_append: list[Message],
-        snapshot: Snapshot | None,
-        committed: tuple[Entry, ...],
-    ) -> None:
-        """With synchronous storage, distribute the messages that must wait until a ``Ready`` batch
-        is durable.
-
-        Those for other members are added to ``messages``. Those for this member, including the
-        reports that the batch was written and applied, are held until the application calls
-        ``advance``.
-        """
-        if self._outstanding is not None:
-            raise RaftInvariantBroken("ready called twice without advance")
-        steps = self._steps_on_advance
-        for message in after_append:
-            (steps if message.to == self.id else messages).append(message)
-        # Not covered: transcripts only.
-        if (done := self._append_response(snapshot)) is not None:  # pragma: no cover
-            steps.append(done)
-        if committed:
-            steps.append(self._apply_response(committed))
-
-    def advance(self, ready: Ready) -> None:
-        """Report that the writes of ``ready`` are durable and its committed entries are applied.
-
-        Raises RaftInvariantBroken if ``ready`` is not the result of the last ``ready`` call, or if
-        storage is asynchronous, where completion is reported by messages.
-        """
-        if ready is not self._outstanding:
-            raise RaftInvariantBroken("advance called without a matching ready")
-        self._outstanding = None
-        steps, self._steps_on_advance = self._steps_on_advance, []
-        for message in steps:
-            self.step(message)
-
-    def _handle_storage_append_response(self, message: Message) -> None:
-        if message.index:
-            self.log.stable_to(message.index, message.log_term)
-        if message.snapshot is not None:
-            self._applied_snapshot(message.snapshot)
+    def report_applied(self, entries: Sequence[Entry]) -> None:
+        """Report, in any term, that entries from ``log.next_committed`` are applied."""
+        data_bytes = payload_bytes(entries)
+        self._applied_to(entries[-1].index, data_bytes + ENTRY_OVERHEAD_BYTES * len(entries))
+        self.uncommitted_bytes = max(0, self.uncommitted_bytes - data_bytes)
 
     def _applied_snapshot(self, snapshot: Snapshot) -> None:
         self.log.stable_snapshot_to(snapshot.index)
@@ -553,13 +381,6 @@ class RawNode(RaftState):
         self.log.applied_to(max(index, self.log.applied), done_bytes)
         if self.configuration.auto_leave:
             leave_joint_if_due(self)
-
-    def _handle_storage_apply_response(self, message: Message) -> None:
-        entries = message.entries
-        if entries:  # pragma: no branch - defensive
-            data_bytes = payload_bytes(entries)
-            self._applied_to(entries[-1].index, data_bytes + ENTRY_OVERHEAD_BYTES * len(entries))
-            self.uncommitted_bytes = max(0, self.uncommitted_bytes - data_bytes)
 
     # --- configurations -----------------------------------------------------------------------
     def apply_conf_change(self, change: ConfChange | ConfChangeV2, index: int = 0) -> ConfState:
@@ -622,22 +443,12 @@ class RawNode(RaftState):
             self.messages_after_append.append(
                 Message(response, to=message.from_, from_=self.id, term=self.term, reject=is_vote)
             )
-            return
-        if kind != MessageKind.STORAGE_APPEND_RESP:
+        else:
             self.trace("ignored a message with lower term", message=message)
-            return
-        # Writes of a later term may be in progress for the same indexes, so only the snapshot
-        # counts: it is committed in any term.
-        if message.index:
-            self.trace("ignored a report with lower term", message=message)
-        if message.snapshot is not None:
-            self._applied_snapshot(message.snapshot)
 
     _COMMON_HANDLERS: ClassVar[_Handlers] = {
         MessageKind.VOTE: handle_vote_request,
         MessageKind.PRE_VOTE: handle_vote_request,
-        MessageKind.STORAGE_APPEND_RESP: _handle_storage_append_response,
-        MessageKind.STORAGE_APPLY_RESP: _handle_storage_apply_response,
     }
     _HANDLERS: ClassVar[dict[Role, _Handlers]] = {
         Role.FOLLOWER: _COMMON_HANDLERS | FOLLOWER_HANDLERS | {MessageKind.TIMEOUT_NOW: handle_timeout_now},

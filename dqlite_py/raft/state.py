@@ -46,7 +46,7 @@ class RaftState:
         config.validate()
         self.config = config
         self.id = config.id
-        self.log = RaftLog(config.storage, config.max_committed_bytes_per_ready, self.trace, config.may_apply_unstable)
+        self.log = RaftLog(config.storage, config.max_applying_bytes, self.trace, config.may_apply_unstable)
         self.configuration = Configuration()
         self.applied_configuration = Configuration()
         self.progress: ProgressMap = {}
@@ -79,6 +79,7 @@ class RaftState:
         self.read_states: list[ReadState] = []
         self.messages: list[Message] = []
         self.messages_after_append: list[Message] = []
+        self.append_response_context = b""  # the application sets it, to tell the leader's application something
         # ``RawNode.adapt_to_latency`` sets this and the next attribute.
         self.election_tick = config.election_tick
         self.is_low_latency = False
@@ -281,9 +282,7 @@ class RaftState:
             self.drop_proposal("the uncommitted part of the log is too large")
         self.uncommitted_bytes = uncommitted + size
         self.log.append(entries)
-        self.messages_after_append.append(
-            Message(MessageKind.APP_RESP, to=self.id, from_=self.id, term=term, index=index)
-        )
+        self.messages_after_append.append(Message(MessageKind.APP_RESP, self.id, self.id, term, 0, index))
         return tuple(entries), size
 
     def drop_proposal(self, reason: str) -> NoReturn:

@@ -281,7 +281,7 @@ class Witness:
         self.is_installing = False  # whether a received snapshot is being installed
         self.ready = asyncio.Event()  # set once there is a leader and this member is a voter
         self.removed = asyncio.Event()  # set when this member is removed from the cluster
-        self._queue: asyncio.Queue[Message] = asyncio.Queue()
+        self._queue: asyncio.Queue[Sequence[Entry]] = asyncio.Queue()
         self._trim_lock = asyncio.Lock()  # serializes trimming and snapshot installation
         self._logged_leader_id = 0
         # Whether this witness retains every entry that any server lacks; None if unknown. While it
@@ -423,38 +423,34 @@ class Witness:
         """Raise AssertionError: a witness never provides a snapshot, so none can be sent."""
         raise AssertionError(message)  # pragma: no cover - defensive
 
-    def can_install_snapshot(self, message: Message) -> bool:
-        """Return whether the Raft snapshot in ``message`` is one that a witness can install.
+    def can_install_snapshot(self, snapshot: Snapshot | None) -> bool:
+        """Return whether a Raft snapshot is one that a witness can install.
 
         A witness stores no databases. Its snapshot has no files, and carries the member list in the
         message itself.
         """
-        return message.snapshot is not None and bool(message.snapshot.data)
+        return snapshot is not None and bool(snapshot.data)
 
-    def apply_own_proposals(self, term: int, index: int) -> bool:
-        """Return False: a witness has no databases, so it never executes writes of its own."""
-        del term, index
-        return False
+    def apply_own_proposals(self, term: int, index: int) -> None:
+        """Do nothing: a witness has no databases, so it never executes writes of its own."""
 
-    def submit(self, message: Message) -> None:
+    def submit(self, entries: Sequence[Entry]) -> None:
         """Queue committed entries for applying. The Raft core limits how many are outstanding."""
-        self._queue.put_nowait(message)
+        self._queue.put_nowait(entries)
 
     # --- committed entries --------------------------------------------------------------------
     async def _apply_all(self) -> None:
         while True:
-            message = await self._queue.get()
+            entries = await self._queue.get()
             async with self.applied.lock:
-                for entry in message.entries:
+                for entry in entries:
                     if entry.index <= self.applied.index:  # pragma: no cover - concurrent snapshot
                         continue  # a snapshot that was installed meanwhile covers it
                     if entry.kind is not EntryKind.NORMAL:
                         await self.driver.persist_commit_index_retrying(entry.index)
                         self._change_members(entry)
                     self.applied.advance(entry.index)
-            for response in message.responses:
-                self.raft.step(response)
-            self.driver.schedule_outputs()
+            self.driver.report_applied(entries)
 
     def _change_members(self, entry: Entry) -> None:
         """Apply a committed membership change to the Raft core, the member list and the peer connections."""
@@ -471,10 +467,9 @@ class Witness:
         if self.member_id in catalog.removed_member_ids:
             self.removed.set()
 
-    async def install(self, message: Message) -> None:
+    async def install(self, snapshot: Snapshot, leader_id: int) -> None:
         """Restart the log at a received snapshot. The result is durable on return."""
-        snapshot = message.snapshot
-        assert snapshot is not None
+        del leader_id
         async with self._trim_lock, self.applied.lock:
             catalog = catalogs.decode(snapshot.data)
             manifest = LogManifest(1, snapshot.index, snapshot.term, snapshot.conf_state, snapshot.data)

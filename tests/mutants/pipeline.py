@@ -232,17 +232,17 @@ MUTANTS: Final = (
         name="snapshot-acknowledged-before-the-manifest",
         within="RaftDriver._install",
         old="""
-            if message.term and (message.term, message.vote) != (known.term, known.vote):
-                elected = HardState(message.term, message.vote, known.commit)
+            if (write.term, write.vote) != (known.term, known.vote):
+                elected = HardState(write.term, write.vote, known.commit)
                 self._hard_state = elected
                 await self._store(AppendBatch(hard_state=elected))
         """,
         new="""
-            if message.term and (message.term, message.vote) != (known.term, known.vote):
-                elected = HardState(message.term, message.vote, known.commit)
+            if (write.term, write.vote) != (known.term, known.vote):
+                elected = HardState(write.term, write.vote, known.commit)
                 self._hard_state = elected
                 await self._store(AppendBatch(hard_state=elected))
-            self._acknowledge([message])
+            self._acknowledge([write])
         """,
         slip="the files have arrived, so the sender is acknowledged",
         breaks=('invariant "atomic snapshot": a snapshot is acknowledged only after the manifest is durable'),
@@ -403,11 +403,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="acknowledgement-overtakes-the-disk",
-        within="RaftDriver._handle_ready",
-        old="self._append(message)",
+        within="RaftDriver._process",
+        old="self._append(write)",
         new="""
-            self._append(message)
-            for response in message.responses:
+            self._append(write)
+            for response in write.responses:
                 if response.to != self._member_id:
                     self._transport.send(response)
         """,

@@ -217,12 +217,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="write-report-of-an-earlier-term-counts",
-        within="RawNode._handle_lower_term",
-        old="""
-            if message.snapshot is not None:
-                self._applied_snapshot(message.snapshot)
-        """,
-        new="self._handle_storage_append_response(message)",
+        within="RawNode.report_written",
+        old="write.term == self.term",
+        new="True",
         slip="the disk has written it, whatever the term",
         breaks="a write report counts only in the term in which the write was requested",
         chosen_from="code",

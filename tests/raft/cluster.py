@@ -10,8 +10,6 @@ import random
 from collections.abc import Callable, Iterable
 
 from dqlite_py.raft import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     ConfState,
     Entry,
     EntryKind,
@@ -28,6 +26,7 @@ from dqlite_py.raft import (
     TraceEvent,
     decode_conf_change,
 )
+from tests.raft.ready import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, ReadyNode
 from tests.raft.storage import MemoryStorage
 
 ELECTION_TICK = 10
@@ -85,12 +84,11 @@ class Cluster:
             random=random.Random(member),
             election_tick=ELECTION_TICK,
             applied=storage.first_index() - 1,
-            async_storage_writes=True,
             is_witness=member == self.stand_in,
             **{"trace": self.events.append, **self.settings},  # type: ignore[arg-type]
         )
         self.storages[member] = storage
-        self.nodes[member] = RawNode(config)
+        self.nodes[member] = ReadyNode(config)
         self.applied[member] = []
         self.reads.setdefault(member, [])
         self.unfinished[member] = []

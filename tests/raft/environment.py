@@ -8,8 +8,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from dqlite_py.raft import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     NO_LIMIT,
     ConfChange,
     ConfChangeKind,
@@ -34,6 +32,7 @@ from dqlite_py.raft import (
 )
 from tests.raft import render
 from tests.raft.datadriven import Directive
+from tests.raft.ready import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, ReadyNode
 from tests.raft.storage import MemoryStorage
 
 _LEVELS = ("debug", "info", "warn", "error", "none")
@@ -134,18 +133,18 @@ class Environment:
             election_tick=_ELECTION_TICK,
             heartbeat_tick=_HEARTBEAT_TICK,
             applied=first.index,
-            async_storage_writes=is_async,
             max_size_per_message_bytes=NO_LIMIT,
-            max_committed_bytes_per_ready=int(directive.one("max-committed-size-per-ready", str(NO_LIMIT))),
+            max_applying_bytes=int(directive.one("max-committed-size-per-ready", str(NO_LIMIT))),
             max_inflight_messages=int(directive.one("inflight", str(1 << 31))),
             check_quorum=directive.flag("checkquorum"),
             pre_vote=directive.flag("prevote"),
             read_only=ReadOnlyMode.LEASE_BASED if lease else ReadOnlyMode.SAFE,
             disable_conf_change_validation=directive.flag("disable-conf-change-validation"),
             step_down_on_removal=directive.flag("step-down-on-removal"),
+            may_apply_unstable=None if is_async else lambda _: True,
             trace=self._trace,
         )
-        self.members[member_id] = Member(RawNode(config), storage, is_async)
+        self.members[member_id] = Member(ReadyNode(config, is_async=is_async), storage, is_async)
 
     # Input
 
@@ -262,7 +261,7 @@ class Environment:
         self._append(member, ready.hard_state, ready.entries, ready.snapshot)
         self._apply(member, ready.committed_entries)
         self.messages += ready.messages
-        member.node.advance(ready)
+        member.node.advance()
 
     def _append(
         self, member: Member, hard_state: HardState | None, entries: Sequence[Entry], snapshot: Snapshot | None

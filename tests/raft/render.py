@@ -7,8 +7,6 @@ from collections.abc import Callable
 from typing import Any
 
 from dqlite_py.raft import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     ConfChange,
     ConfChangeKind,
     ConfChangeTransition,
@@ -17,13 +15,13 @@ from dqlite_py.raft import (
     EntryKind,
     Message,
     MessageKind,
-    Ready,
     Role,
     Snapshot,
     TraceEvent,
     decode_conf_change,
 )
 from dqlite_py.raft.confchange import as_v2
+from tests.raft.ready import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready, StorageMessage
 
 ROLE_NAMES = {
     Role.FOLLOWER: "StateFollower",
@@ -105,7 +103,7 @@ def message(m: Message, indent: str = "") -> str:
         text += f" Entries:[{lines}\n{indent}]"
     if m.snapshot is not None:
         text += f"\n{indent}  Snapshot: {snapshot(m.snapshot)}"
-    if m.responses:
+    if isinstance(m, StorageMessage) and m.responses:
         lines = "".join("\n" + message(r, indent + "  ") for r in m.responses)
         text += f" Responses:[{lines}\n{indent}]"
     return text

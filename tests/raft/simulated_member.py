@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dqlite_py.raft import ConfState, Message, RawNode, Snapshot, SnapshotTemporarilyUnavailable
+from dqlite_py.raft import ConfState, Entry, LogWrite, RawNode, Snapshot, SnapshotTemporarilyUnavailable
 from tests.raft.storage import MemoryStorage
 
 
@@ -32,8 +32,8 @@ class SimulatedMember:
     id: int
     node: RawNode
     storage: SimulatedStorage
-    append_work: list[Message] = field(default_factory=list)
-    apply_work: list[Message] = field(default_factory=list)
+    append_work: list[LogWrite] = field(default_factory=list)
+    apply_work: list[tuple[Entry, ...]] = field(default_factory=list)
     digest: int = 0
     conf_state: ConfState = field(default_factory=ConfState)
     applied: int = 0

@@ -9,11 +9,8 @@ from __future__ import annotations
 import random
 import zlib
 from collections import Counter
-from dataclasses import replace
 
 from dqlite_py.raft import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     ConfChange,
     ConfChangeKind,
     ConfChangeSingle,
@@ -23,6 +20,7 @@ from dqlite_py.raft import (
     Entry,
     EntryKind,
     HardState,
+    LogWrite,
     Message,
     PeerNotFound,
     ProgressState,
@@ -95,7 +93,7 @@ class Simulation:
             "max_size_per_message_bytes": self.random.choice((1, 60, 1 << 20)),
             "max_probe_bytes": self.random.choice((0, 60, 1 << 20)),
             "max_inflight_messages": self.random.choice((1, 3, 256)),
-            "max_committed_bytes_per_ready": self.random.choice((1, 100, 1 << 20)),
+            "max_applying_bytes": self.random.choice((1, 100, 1 << 20)),
         }
 
     def _start(self, member: int, storage: SimulatedStorage) -> None:
@@ -107,7 +105,6 @@ class Simulation:
             storage=storage,
             random=self.random,
             applied=snapshot.index,
-            async_storage_writes=True,
             commit_in_vote_responses=True,  # as on a server; without it, a removal can block all elections
             is_witness=member == self.stand_in,
             **self._settings,  # type: ignore[arg-type]
@@ -293,21 +290,18 @@ class Simulation:
         self._apply(self._any())
 
     def _work(self, member: SimulatedMember) -> None:
-        """Process a member's Ready: queue its work, and check what became visible."""
+        """Queue a member's work, and check what became visible."""
         node = member.node
-        while node.has_ready():
-            ready = node.ready(writes_first=self.random.random() < 0.5)
-            for message in ready.messages:
-                if message.to == LOCAL_APPEND_THREAD:
-                    member.append_work.append(message)
-                elif message.to == LOCAL_APPLY_THREAD:
-                    member.apply_work.append(message)
-                elif len(self.network) < _MAX_IN_NETWORK:
-                    self.network.append(message)
-            for read in ready.read_states:
-                bound = member.reads.get(read.context, 0)
-                assert read.index >= bound, f"stale read at {member.id}: {read} < {bound}"
-                self.count["reads"] += 1
+        if (write := node.take_write()) is not None:
+            member.append_work.append(write)
+        while entries := node.log.next_committed():
+            member.apply_work.append(entries)
+        messages, reads, node.messages, node.read_states = node.messages, node.read_states, [], []
+        self._send(messages)
+        for read in reads:
+            bound = member.reads.get(read.context, 0)
+            assert read.index >= bound, f"stale read at {member.id}: {read} < {bound}"
+            self.count["reads"] += 1
         if node.has_unsent_commit and self.random.random() < 0.5:
             self.network += node.take_commit_notices()
         if node.role is Role.LEADER:
@@ -332,13 +326,15 @@ class Simulation:
     def _write(self, member: SimulatedMember) -> None:
         if not member.append_work:
             return
-        message = member.append_work.pop(0)
-        self._store(member, message)
-        if message.snapshot is not None:
-            self._restore(member, message.snapshot)
-        self._respond(member, message)
+        write = member.append_work.pop(0)
+        self._store(member, write)
+        if write.snapshot is not None:
+            self._restore(member, write.snapshot)
+        self._send([response for response in write.responses if response.to != member.id])
+        member.node.report_written(write)
+        self._work(member)
 
-    def _store(self, member: SimulatedMember, message: Message) -> None:
+    def _store(self, member: SimulatedMember, message: LogWrite) -> None:
         storage = member.storage
         snapshot = message.snapshot
         if snapshot is not None:
@@ -346,11 +342,7 @@ class Simulation:
         for entry in message.entries:
             self._check_matching(message.entries, entry, storage)
         storage.append(message.entries)
-        if message.hard_state is not None:
-            storage.set_hard_state(message.hard_state)
-        elif snapshot is not None:
-            old, _ = storage.initial_state()
-            storage.set_hard_state(replace(old, commit=max(old.commit, snapshot.index)))
+        storage.set_hard_state(HardState(message.term, message.vote, message.commit))
 
     def _check_matching(self, entries: tuple[Entry, ...], entry: Entry, storage: SimulatedStorage) -> None:
         """Check log matching: the same term and index imply the same entry and predecessor."""
@@ -374,10 +366,11 @@ class Simulation:
     def _apply(self, member: SimulatedMember) -> None:
         if not member.apply_work:
             return
-        message = member.apply_work.pop(0)
-        for entry in message.entries:
+        entries = member.apply_work.pop(0)
+        for entry in entries:
             self._apply_entry(member, entry)
-        self._respond(member, message)
+        member.node.report_applied(entries)
+        self._work(member)
 
     def _apply_entry(self, member: SimulatedMember, entry: Entry) -> None:
         """Apply an entry, checking that every member applies the same one at its index."""
@@ -396,10 +389,5 @@ class Simulation:
             self.count["membership changes"] += 1
         member.storage.fresh = Snapshot(entry.index, entry.term, member.conf_state, b"%d" % member.digest)
 
-    def _respond(self, member: SimulatedMember, message: Message) -> None:
-        for response in message.responses:
-            if response.to == member.id:
-                member.node.step(response)
-            elif len(self.network) < _MAX_IN_NETWORK:
-                self.network.append(response)
-        self._work(member)
+    def _send(self, messages: list[Message]) -> None:
+        self.network += messages[: max(0, _MAX_IN_NETWORK - len(self.network))]

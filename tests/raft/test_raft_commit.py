@@ -169,8 +169,8 @@ def test_a_commit_notice_for_one_follower_leaves_the_other_for_later() -> None:
     leader = cluster.elect(1)
     leader.propose([b"x"])
     cluster.settle()
-    assert [message.to for message in leader.take_commit_notices(3)] == [3]
-    assert leader.take_commit_notices(3) == []
+    assert [message.to for message in leader.take_commit_notices({3})] == [3]
+    assert leader.take_commit_notices({3}) == []
     assert leader.has_unsent_commit
     assert [message.to for message in leader.take_commit_notices()] == [2]
 

@@ -1,4 +1,4 @@
-"""Flow control for sending, applying and storing entries, and the Ready contract."""
+"""Flow control for sending, applying and storing entries."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ from dqlite_py.raft import (
     Message,
     MessageKind,
     ProgressState,
-    RaftInvariantBroken,
     RawNode,
     RawNodeConfig,
     decode_conf_change,
@@ -30,6 +29,7 @@ from dqlite_py.raft import (
 )
 from dqlite_py.raft.confchange import Configuration, ConfigurationChanger
 from tests.raft.cluster import Cluster, of_kind, storage_with
+from tests.raft.ready import ReadyNode
 from tests.raft.storage import MemoryStorage
 
 
@@ -57,22 +57,6 @@ def test_a_repeated_probe_omits_entries_that_may_be_in_flight() -> None:
         cluster.deliver(probe)
     cluster.settle()
     assert cluster.data(2) == [b"x" * 100]
-
-
-def test_committed_entries_wait_while_there_are_entries_to_write() -> None:
-    cluster = Cluster(voters=(1,))
-    leader = cluster.elect(1)
-    cluster.slow_disks.add(1)
-    leader.propose([b"first"])
-    cluster.work(1)
-    cluster.finish_writes(1)
-    leader.propose([b"second"])
-    first = leader.ready(writes_first=True)
-    assert [entry.data for entry in first.entries] == [b"second"]
-    assert first.committed_entries == ()
-    assert leader.has_ready()
-    then = leader.ready(writes_first=True)
-    assert [entry.data for entry in then.committed_entries] == [b"first"]
 
 
 def test_window_is_limited_by_bytes() -> None:
@@ -127,15 +111,15 @@ def test_unreachable_member_is_probed_and_recovers() -> None:
 
 def test_committed_entries_are_handed_out_within_the_limit() -> None:
     storage = storage_with(ConfState((1,)), [1] * 10, HardState(1, 0, 11))
-    node = RawNode(
-        RawNodeConfig(id=1, storage=storage, random=random.Random(1), max_committed_bytes_per_ready=1, applied=1)
+    node = ReadyNode(
+        RawNodeConfig(id=1, storage=storage, random=random.Random(1), max_applying_bytes=1, applied=1), is_async=False
     )
     seen = []
     while node.has_ready():
         ready = node.ready()
         assert len(ready.committed_entries) <= 1
         seen += [entry.index for entry in ready.committed_entries]
-        node.advance(ready)
+        node.advance()
     assert seen == list(range(2, 12))
 
 
@@ -186,22 +170,17 @@ def test_applying_waits_for_the_members_own_disk() -> None:
     assert cluster.data(1) == [b"x"]
 
 
-def test_ready_and_advance_alternate() -> None:
-    node = RawNode(RawNodeConfig(id=1, storage=storage_with(ConfState((1,))), random=random.Random(1), applied=1))
-    node.campaign()
-    ready = node.ready()
-    with pytest.raises(RaftInvariantBroken):
-        node.ready()
-    node.advance(ready)
-    with pytest.raises(RaftInvariantBroken):
-        node.advance(ready)
-
-
-def test_only_a_new_commit_index_needs_no_sync() -> None:
+def test_a_new_commit_index_alone_needs_no_write() -> None:
     cluster = Cluster()
-    cluster.elect(1)
-    cluster[1].propose([b"x"])
-    assert cluster[1].ready().must_sync
+    leader = cluster.elect(1)
+    leader.propose([b"x"])
+    write = leader.take_write()
+    assert write is not None
+    assert [entry.data for entry in write.entries] == [b"x"]
+    leader.report_written(write)
+    leader.step(Message(MessageKind.APP_RESP, to=1, from_=2, term=leader.term, index=leader.last_index))
+    assert leader.commit == leader.last_index
+    assert leader.take_write() is None
 
 
 @pytest.mark.parametrize(

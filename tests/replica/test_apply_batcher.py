@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.raft import LOCAL_APPLY_THREAD, Entry, EntryKind, HardState, Message, MessageKind, Ready, Role
+from dqlite_py.raft import Entry, EntryKind, HardState, Role
 from dqlite_py.replica.consensus.commit_pacing import ApplyBatcher
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.limits import ReplicaLimits
@@ -19,8 +19,8 @@ from tests.replica.replica_env import partial_env
 DELAY_S = 0.005
 
 
-def committed(index: int) -> Message:
-    return Message(MessageKind.STORAGE_APPLY, entries=(Entry(1, index),))
+def committed(index: int) -> Entry:
+    return Entry(1, index)
 
 
 class RecordingBatcher:
@@ -32,8 +32,8 @@ class RecordingBatcher:
         self.pace = ApplyBatcher(self.applied, DELAY_S)
         self.pace.applier = SimpleNamespace(submit=self._apply)  # type: ignore[assignment]
 
-    def _apply(self, message: Message) -> None:
-        self.handed += [entry.index for entry in message.entries]
+    def _apply(self, entries: list[Entry]) -> None:
+        self.handed += [entry.index for entry in entries]
 
 
 def test_entries_are_held_briefly_while_more_are_expected() -> None:
@@ -83,61 +83,57 @@ def test_a_stopped_batcher_applies_nothing() -> None:
 
 
 class FakeCore:
-    """A fake Raft core that returns the given Ready values in order."""
+    """A fake Raft core whose only output is one committed entry."""
 
-    def __init__(self, role: Role, last_index: int, *ready: Ready) -> None:
-        self.role = role
-        self.log = SimpleNamespace(last=last_index, committed=0, applied=0)
-        self._ready = list(ready)
+    term, leader_id, has_unsent_commit, append_response_context = 1, 1, False, b""
+    messages = read_states = ()
 
-    term, has_unsent_commit, stable_commit = 1, False, 1
+    def __init__(self, role: Role, last_index: int, entry: Entry, is_held_back: bool) -> None:
+        def next_committed() -> tuple[Entry, ...]:
+            self.log.applying, self.log.is_applying_paused = 1, is_held_back
+            return (entry,)
 
-    def take_commit_notices(self) -> list[Message]:
-        return []
-
-    def has_ready(self) -> bool:
-        return bool(self._ready)
-
-    def ready(self, *, writes_first: bool) -> Ready:
-        assert writes_first is (self.role is not Role.LEADER)
-        return self._ready.pop(0)
+        self.role, self.take_write, self.take_commit_notices = role, lambda: None, list
+        self.log = SimpleNamespace(
+            last=last_index, offset_in_progress=last_index + 1, committed=1, applying=0, next_committed=next_committed
+        )
 
 
 @pytest.mark.parametrize(
-    ("role", "kind", "last_index", "stable_commit", "waits"),
+    ("role", "kind", "last_index", "is_held_back", "waits"),
     [
-        (Role.FOLLOWER, EntryKind.NORMAL, 2, 1, True),
-        (Role.FOLLOWER, EntryKind.NORMAL, 1, 1, False),  # a single entry is not delayed
-        (Role.FOLLOWER, EntryKind.NORMAL, 2, 2, False),  # a size limit held back the second entry
-        (Role.FOLLOWER, EntryKind.CONF_CHANGE, 2, 1, False),  # a delay would prevent a campaign
-        (Role.LEADER, EntryKind.NORMAL, 2, 1, False),
+        (Role.FOLLOWER, EntryKind.NORMAL, 2, False, True),
+        (Role.FOLLOWER, EntryKind.NORMAL, 1, False, False),  # a single entry is not delayed
+        (Role.FOLLOWER, EntryKind.NORMAL, 2, True, False),  # a size limit held back the second entry
+        (Role.FOLLOWER, EntryKind.CONF_CHANGE, 2, False, False),  # a delay would prevent a campaign
+        (Role.LEADER, EntryKind.NORMAL, 2, False, False),
     ],
 )
 def test_only_a_follower_that_expects_more_entries_delays_applying(
-    role: Role, kind: EntryKind, last_index: int, stable_commit: int, waits: bool
+    role: Role, kind: EntryKind, last_index: int, is_held_back: bool, waits: bool
 ) -> None:
     async def main() -> None:
         entry = Entry(1, 1, kind)
-        apply = Message(MessageKind.STORAGE_APPLY, to=LOCAL_APPLY_THREAD, entries=(entry,))
-        more = Ready(None, None, (), (Entry(1, last_index),), None, (), (), must_sync=True)
-        then = Ready(None, None, (), (), None, (entry,), (apply,), must_sync=False)
-        core: Any = FakeCore(role, last_index, more, then)
-        core.stable_commit = stable_commit
+        core: Any = FakeCore(role, last_index, entry, is_held_back)
         storage: Any = SimpleNamespace(
             initial_state=lambda: (HardState(), None), first_index=lambda: 1, last_index=lambda: 0
         )
-        applied: list[Message] = []
+        applied: list[Entry] = []
         limits = ReplicaLimits()
         around: Any = SimpleNamespace(
-            fail=pytest.fail, flush=lambda: None, react_to_role_change=lambda: None, submit=applied.append
+            abort=pytest.fail,
+            flush=lambda: None,
+            react_to_role_change=lambda: None,
+            submit=applied.extend,
+            apply_own_proposals=lambda *_: None,
         )
         driver = RaftDriver(partial_env(limits=limits, tasks=around), core, storage)
         driver.set_components(*[around] * 6)
         for _ in range(2):
             driver.schedule_outputs()
             driver.process_outputs()
-        assert applied == ([] if waits else [apply])
+        assert applied == ([] if waits else [entry])
         await asyncio.sleep(limits.apply_delay_s)
-        assert applied == [apply]
+        assert applied == [entry]
 
     run_virtual(main)

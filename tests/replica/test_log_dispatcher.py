@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
-
-import pytest
 
 from dqlite_py.errors import DiskFailed
 from dqlite_py.raft import Entry, EntryKind
@@ -29,11 +26,13 @@ class FakeLog:
         clock = SimpleNamespace(now_s=lambda: self.now_s)
         self.pace = LogWriteDispatcher(self, self, clock, LIMITS)  # type: ignore[arg-type]
 
-    async def run(self, job: Callable[[], Any]) -> Any:
-        self.placements.append("thread")
-        return job()
+    may_run_inline = True
 
-    async def run_inline_if_idle(self, job: Callable[[], Any]) -> Any:
+    def start(self, job: Callable[[], Any], done: Callable[..., None]) -> None:
+        self.placements.append("thread")
+        done(job(), None)
+
+    def run_inline(self, job: Callable[[], Any]) -> Any:
         self.placements.append("spot")
         return job()
 
@@ -48,11 +47,10 @@ class FakeLog:
         self.placements.clear()
         for size_bytes in sizes_bytes:
             entry = Entry(1, 1, EntryKind.NORMAL, b"x" * size_bytes)
-            asyncio.run(self._write(AppendBatch(entries=(entry,))))
+            batches, outcomes = [AppendBatch(entries=(entry,))], []
+            self.pace.write(batches, lambda *outcome, outcomes=outcomes: outcomes.append(outcome))
+            assert outcomes == [(batches, None) if self.error is None else (None, self.error)]
         return list(self.placements)
-
-    async def _write(self, batch: AppendBatch) -> None:
-        assert await self.pace.write([batch]) == [batch]
 
 
 PROVED = [10] * 50  # enough fast writes for the disk to count as fast
@@ -99,8 +97,8 @@ def test_a_disk_that_becomes_slow_soon_stops_blocking_the_event_loop() -> None:
     assert site.writes(*[10] * 50).count("spot") < 10
 
 
-def test_an_error_reaches_the_caller() -> None:
+def test_an_error_of_an_inline_write_reaches_the_caller() -> None:
     site = FakeLog()
+    site.writes(*PROVED)
     site.error = DiskFailed(path="log", detail="gone")
-    with pytest.raises(DiskFailed):
-        site.writes(10)
+    assert site.writes(10) == ["spot"]

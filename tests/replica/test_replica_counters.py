@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import RequestTimeout
-from dqlite_py.raft import Entry, EntryKind, Message, MessageKind, Role
+from dqlite_py.raft import ConfState, Entry, EntryKind, Role, Snapshot
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.copy.snapshot_receiver import SnapshotInstaller
 from dqlite_py.replica.core.counters import ReplicaCounters
@@ -64,7 +64,7 @@ def test_slow_applies_are_counted_and_logged() -> None:
             has_replayed=False,
             stamper=SimpleNamespace(observe_committed=lambda _entries: None),
             react_to_role_change=lambda: None,
-            schedule_outputs=lambda: None,
+            report_applied=lambda _entries: None,
             wal_capacity=asyncio.Event(),
             lacks_space=False,
             discarded_for=None,
@@ -76,7 +76,7 @@ def test_slow_applies_are_counted_and_logged() -> None:
         applier.set_components(around, around, around)
         running = asyncio.ensure_future(applier.run())
         entry = Entry(term=1, index=5, kind=EntryKind.CONF_CHANGE, data=b"")
-        applier.submit(Message(MessageKind.STORAGE_APPLY, entries=(entry,)))
+        applier.submit([entry])
         await applier.wait_idle()
         assert (counters.slow_applies, counters.apply_s.count, applied.index) == (1, 1, 5)
         assert events == [("applying log entries took too long", {"taken_s": 0.3, "index": 5, "entries": 1})]
@@ -96,7 +96,7 @@ def test_a_snapshot_counts_as_installing_until_the_installation_ends() -> None:
         class Stop(Exception):
             """Ends the installation early."""
 
-        def take(_message: Message) -> None:
+        def take(*_: object) -> None:
             raise Stop
 
         installer = SnapshotInstaller(
@@ -108,8 +108,7 @@ def test_a_snapshot_counts_as_installing_until_the_installation_ends() -> None:
             SimpleNamespace(),  # type: ignore[arg-type]
             SimpleNamespace(),  # type: ignore[arg-type]
         )
-        message = Message(MessageKind.STORAGE_APPEND)
-        installing = asyncio.ensure_future(installer.install(message))
+        installing = asyncio.ensure_future(installer.install(Snapshot(1, 1, ConfState()), 2))
         await asyncio.sleep(0.1)
         assert counters.is_installing_snapshot
         lock.release()

@@ -17,7 +17,7 @@ from dqlite_py.replica.sqlite.database import BatchOutcome
 from dqlite_py.replica.storage.hosted_database import FileDamage
 from dqlite_py.replica.write.pipeline import WritePipeline
 from dqlite_py.replica.write.space_ledger import SpaceLedger
-from tests.kit.simulation.loop import run_virtual
+from tests.kit.simulation.loop import call_when_done, run_virtual
 from tests.replica.replica_env import partial_env
 
 LIMITS = replace(ReplicaLimits(), max_queue_commands=2, max_queue_bytes=100, max_batch_bytes=10)
@@ -41,7 +41,10 @@ class FakeWriter:
             raise self.error
         return job()
 
-    run_inline_if_idle = run
+    def start(self, job: Callable[[], Any], done: Callable[..., None]) -> None:
+        call_when_done(self.run(job), done)
+
+    may_run_inline = False
 
 
 class PipelineHarness:

@@ -35,7 +35,7 @@ from tests.kit.simulation.scenarios import (
 def test_a_leader_executes_nothing_before_its_own_no_op_is_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(SimWorker, "run_inline_if_idle", SimWorker.run)  # no job runs inline and avoids the delay
+    monkeypatch.setattr(SimWorker, "may_run_inline", False)  # no job runs inline and avoids the delay
 
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)

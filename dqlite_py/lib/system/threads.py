@@ -19,16 +19,18 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from contextvars import Context
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from dqlite_py.errors import ServerStopped, TooManyRequests
+from dqlite_py.lib.seams import JobCallback
 from dqlite_py.lib.system import time_slices
 from dqlite_py.lib.system.memory import cgroup_limits
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
-_Job = tuple["ThreadWorker", "asyncio.Future[Any]", Callable[[], Any]]
+_Job = tuple["ThreadWorker", JobCallback[Any], Callable[[], Any]]
 
 MAX_QUEUED_JOBS = 10_000
 """The limit of a worker's queue. Callers stay far below it; it only catches bugs."""
@@ -146,7 +148,7 @@ class JobRunner:
         return thread
 
     def abandon_job(self, substitute: Callable[[], object], *, may_overlap: bool) -> None:
-        """Give up on the running job, and complete its future with the outcome of ``substitute`` instead.
+        """Give up on the running job, and complete it with the outcome of ``substitute`` instead.
 
         ``substitute`` and all later jobs run on a new thread. Without ``may_overlap``, the later jobs
         still wait for the abandoned one. The old thread gets a low priority, and ends with its job.
@@ -154,10 +156,10 @@ class JobRunner:
         NoThread, after which the job keeps its thread.
         """
         assert self._running is not None
-        old, (worker, future, _) = self.thread, self._running
+        old, (worker, done, _) = self.thread, self._running
         self._other_threads = [*filter(threading.Thread.is_alive, self._other_threads), old]
         context, worker.context = worker.context, Context()  # the old thread remains inside its context
-        self.thread = self._new_thread(self._serve, [(worker, future, substitute)], None if may_overlap else old)
+        self.thread = self._new_thread(self._serve, [(worker, done, substitute)], None if may_overlap else old)
         self.thread.name, self.is_blocked = old.name, not may_overlap
         try:
             _start(self.thread)
@@ -197,7 +199,7 @@ class JobRunner:
         time_slices.enable_slicing_for_thread()
         thread = cast(WorkerThread, threading.current_thread())
         while (item := first_jobs.pop() if first_jobs else self.jobs.get()) is not None:
-            worker, future, job = self._running = item
+            worker, done, job = self._running = item
             try:
                 try:
                     result = worker.context.run(job)
@@ -206,15 +208,15 @@ class JobRunner:
             except BaseException as error:  # the waiting coroutine must receive it
                 if thread is not self.thread:
                     return
-                self._outbox.post(worker.end_job, future, None, error)
+                self._outbox.post(worker.end_job, done, None, error)
             else:
                 if thread is not self.thread:
                     return
-                self._outbox.post(worker.end_job, future, result, None)
+                self._outbox.post(worker.end_job, done, result, None)
                 del result
             # Until the next job arrives this frame must not keep the last one's objects alive.
             self._running = None
-            del item, worker, future, job
+            del item, worker, done, job
             if predecessor is not None:
                 predecessor.join()
                 predecessor, self.is_blocked = None, False
@@ -328,7 +330,7 @@ class ThreadWorker:
         self.is_pooled, self._share = bool(pool_share), pool_share or math.inf
         self.context = Context()
         self._closed = False
-        self._pending_jobs = 0  # jobs whose future is not done; only the event loop changes it
+        self._pending_jobs = 0  # jobs whose end is not reported yet; only the event loop changes it
         self._runner: JobRunner | None = None
         self._unstarted: list[_Job] = []  # while it waits for a runner
 
@@ -343,37 +345,32 @@ class ThreadWorker:
         Raises ServerStopped after ``close``, and TooManyRequests if ``MAX_QUEUED_JOBS`` are queued.
         Abandoning or cancelling the future does not stop the job.
         """
+        future: asyncio.Future[T] = self._loop.create_future()
+        self.start(job, partial(_settle, future))
+        return future
+
+    def start(self, job: Callable[[], T], done: JobCallback[T]) -> None:
+        """Queue ``job`` like ``run``, and call ``done`` on the event loop when it has ended."""
         if self._closed or self._pool.is_closed:
             raise ServerStopped
         if self._pending_jobs > MAX_QUEUED_JOBS:  # one of them is running
             raise TooManyRequests
-        future: asyncio.Future[T] = self._loop.create_future()
         self._pending_jobs += 1
         if self._runner is not None:
-            self._runner.jobs.put((self, future, job))
+            self._runner.jobs.put((self, done, job))
         else:
-            self._unstarted.append((self, future, job))
+            self._unstarted.append((self, done, job))
             if self._pending_jobs == 1:
                 self._pool.lend(self, self._share)
-        return future
 
-    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run ``job`` on the event loop if the worker is idle, or else queue it for the thread.
+    @property
+    def may_run_inline(self) -> bool:
+        """Whether the worker is open, and all jobs have finished."""
+        return not (self._pending_jobs or self._closed or self._pool.is_closed)
 
-        Returns a future for the job's result or exception.
-        """
-        if self._pool.is_closed:
-            raise ServerStopped
-        if self._pending_jobs or self._closed:
-            return self.run(job)
-        future: asyncio.Future[T] = self._loop.create_future()
-        try:
-            result = job()
-        except BaseException as error:  # as on the thread
-            _settle_error(future, error)
-        else:
-            future.set_result(result)
-        return future
+    def run_inline(self, job: Callable[[], T]) -> T:
+        """Run ``job`` on the event loop; see ``Worker.run_inline``."""
+        return job()
 
     def expedite(self) -> None:
         """If jobs wait for a runner, give them one regardless of this worker's share."""
@@ -392,15 +389,12 @@ class ThreadWorker:
         while self._unstarted:
             self.end_job(self._unstarted.pop()[1], None, ServerStopped())
 
-    def end_job(self, future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
-        """Complete the future of a job that has ended."""
+    def end_job(self, done: JobCallback[Any], result: object, error: BaseException | None) -> None:
+        """Report the outcome of a job that has ended."""
         self._pending_jobs -= 1
-        if error is not None:
-            _settle_error(future, error)
-        elif not future.done():
-            future.set_result(result)
         if self.is_pooled or self._closed:
             self._return_runner_if_idle()
+        done(result, error)
 
     def _return_runner_if_idle(self) -> None:
         runner = self._runner
@@ -466,8 +460,11 @@ class ThreadWorkerFactory:
         return True
 
 
-def _settle_error(future: asyncio.Future[Any], error: BaseException) -> None:
+def _settle(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
     if future.done():
+        return
+    if error is None:
+        future.set_result(result)
         return
     if isinstance(error, StopIteration):
         # A future cannot carry StopIteration: awaiting it would look like the end of the coroutine.

@@ -1,9 +1,9 @@
 """Application of committed log entries to the local databases and to the list of members and databases.
 
-One task applies entries strictly in log order. A batch of writes that this member executed as
-leader is already in the database's virtual (in-memory) WAL and needs no further work. For all other
-entries, the database's writer thread appends the entry's page images to that WAL, many entries per
-job. Applying never runs SQL.
+Entries are applied strictly in log order. A batch of writes that this member executed as leader is
+already in the database's virtual (in-memory) WAL and needs no further work. The page images of other
+writes are appended to that WAL, many entries at a time. Small writes are applied as they arrive. One
+task applies whatever must wait for a thread, a lock or the disk. Applying never runs SQL.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ from array import array
 from collections import deque
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
 
 from dqlite_py.errors import CorruptFile, InvariantBroken
-from dqlite_py.raft import Entry, EntryKind, Message, RawNode, Role
+from dqlite_py.raft import Entry, EntryKind, RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
 from dqlite_py.replica.consensus.driver import RaftDriver
@@ -38,7 +39,10 @@ from dqlite_py.replica.storage.partial_transactions import read_transaction_part
 from dqlite_py.replica.write.leadership import Leadership
 from dqlite_py.vfs.frames import decode_cost_bytes
 
+_NORMAL: Final = EntryKind.NORMAL
 _REPLAY_READ_BYTES: Final = 1 << 20  # read from the log at a time by ``replay_into``
+
+_Run = list[tuple[int, FramesEntry]]  # consecutive writes to one database, with their log indexes
 
 
 class EntryApplier:
@@ -63,11 +67,13 @@ class EntryApplier:
         self._run_bytes_max = env.limits.max_applying_bytes
         self._slow_s = env.limits.slow_apply_s
         self._warn = env.log_warning
-        self._queue: deque[Message] = deque()
+        self._inline_bytes_max = env.limits.max_inline_job_bytes
+        self._failure: Exception | None = None
+        self._queue: list[Entry] = []
         # The term, index and database of each batch that this member executed and proposed.
         self.own_proposals: deque[tuple[int, int, HostedDatabase]] = deque()
         self._wake = asyncio.Event()
-        self._busy = False
+        self._busy = True  # entries are being applied, or ``run`` is not running
         self._idle = asyncio.Event()
         self._idle.set()
 
@@ -77,17 +83,16 @@ class EntryApplier:
         self._leadership = leadership
         self._checkpointer = checkpointer
 
-    def apply_own_proposals(self, term: int, index: int) -> bool:
+    def apply_own_proposals(self, term: int, index: int) -> None:
         """Apply the write batches that this leader executed itself, up to the commit ``index``.
 
-        Returns whether any batch was applied. This is the fast path of a write. The pages are
-        already in the in-memory WAL, so clients get their results before the Raft core delivers the
-        committed entries. The method stops at any other kind of entry. It does nothing while
-        another task holds the apply lock, which serializes the applying of entries.
+        The pages are already in the in-memory WAL, so clients get their results before the Raft core
+        delivers the committed entries. The method stops at any other kind of entry. It does nothing
+        while another task holds the apply lock, which serializes the applying of entries.
         """
         executed, applied = self.own_proposals, self._applied
         if not executed or self._busy or self._queue or applied.lock.locked():
-            return False
+            return
         began_s, before = self._clock.now_s(), applied.index
         while executed:
             term_then, position, hosted = executed[0]
@@ -98,13 +103,9 @@ class EntryApplier:
                     break
             executed.popleft()
         if applied.index == before:
-            return False
+            return
         self._record_duration(self._clock.now_s() - began_s, before + 1, applied.index - before)
-        if self._raft.stable_commit < applied.index:
-            # The core may deliver these entries only when the local log has them. Until then, this is
-            # the only place that notices the growth of the virtual WALs.
-            self._checkpointer.request_if_due()
-        return True
+        self._checkpointer.request_if_due()
 
     def _commit_own_batch(self, hosted: HostedDatabase, term: int, index: int) -> bool:
         """Mark the write batch of the log entry (term, index) as committed, and respond to its clients.
@@ -121,46 +122,74 @@ class EntryApplier:
             self._checkpointer.request_checkpoint()
         return True
 
-    def submit(self, message: Message) -> None:
-        """Queue committed entries for applying. The Raft core limits how many are outstanding."""
-        self._leadership.stamper.observe_committed(message.entries)
-        applied = self._applied
-        busy = self._busy or self._queue or applied.lock.locked()
-        if not busy and message.entries[-1].index <= applied.index:
-            self._respond(message)
-            if self._changes.has_replayed:  # pragma: no branch - defensive
-                self._checkpointer.request_if_due()
-            if self._leadership.stopped_pipelines:
-                self._leadership.react_to_role_change()
-            return
-        self._queue.append(message)
-        self._idle.clear()
-        self._wake.set()
+    def submit(self, entries: Sequence[Entry]) -> None:
+        """Apply committed entries, now if nothing needs a wait. The Raft core limits how many are outstanding."""
+        self._leadership.stamper.observe_committed(entries)
+        if not (self._busy or self._queue or self._applied.lock.locked()):
+            self._busy = True  # a callback that waited for these entries may submit further ones
+            try:
+                if count := self._apply_at_once(entries):
+                    self._driver.report_applied(entries[:count])
+                    if self._leadership.stopped_pipelines:
+                        self._leadership.react_to_role_change()
+            except Exception as error:  # the caller may be a client's request, so ``run`` raises it
+                self._failure = error
+                self._wake.set()
+                return
+            self._busy = False
+            self._queue[:0] = entries[count:]
+        else:
+            self._queue += entries
+        if self._queue:
+            self._idle.clear()
+            self._wake.set()
 
-    def _respond(self, message: Message) -> None:
-        """Report to the Raft core that the entries of ``message`` are applied."""
-        for response in message.responses:
-            self._raft.step(response)
-        self._driver.schedule_outputs()
+    def _apply_at_once(self, entries: Sequence[Entry]) -> int:
+        """Apply the leading entries for which ``_apply`` would not wait, and return their number."""
+        entry, applied, databases = entries[0], self._applied, self._databases
+        if entries[-1].index <= applied.index:  # this leader's own writes
+            return len(entries)
+        if entry.kind is not _NORMAL or entry.index <= applied.index or not self._changes.has_replayed:
+            return 0
+        if databases.discarded_for or self._checkpointer.lacks_space or not databases.wal_capacity.is_set():
+            return 0
+        first = codec.decode(entry.data)
+        if not isinstance(first, FramesEntry) or self._leadership.term or self._raft.role is Role.LEADER:
+            return 0
+        hosted = databases.find_by_creation_index(first.database_id)
+        if hosted is None or not hosted.may_inject_inline:
+            return 0
+        began_s = self._clock.now_s()
+        run, cost_bytes = self._collect_run(entries, 0, hosted, first)
+        if cost_bytes > self._inline_bytes_max:
+            return 0
+        if needed := self._begin_run(hosted, run):
+            hosted.record_injection(needed, hosted.writer.run_inline(partial(hosted.append_to_wal, needed)))
+        self._end_run(hosted, run, is_open=True)
+        self._record_duration(self._clock.now_s() - began_s, entry.index, len(run))
+        self._checkpointer.request_if_due()
+        return len(run)
 
     async def wait_idle(self) -> None:
         """Wait until all entries submitted so far are applied."""
         await self._idle.wait()
 
     async def run(self) -> None:
-        """Apply entries until cancelled. Any error must stop the replica."""
-        while True:
-            await self._wake.wait()
-            self._wake.clear()
+        """Apply the entries that must wait for something, until cancelled. Any error must stop the replica."""
+        try:
+            while self._failure is None:
+                self._busy = True
+                while self._queue:
+                    entries, self._queue = self._queue, []
+                    await self._apply(entries)
+                    self._driver.report_applied(entries)
+                self._busy = False
+                self._idle.set()
+                self._wake.clear()
+                await self._wake.wait()
+            raise self._failure
+        finally:
             self._busy = True
-            while self._queue:
-                messages = list(self._queue)
-                self._queue.clear()
-                await self._apply([entry for each in messages for entry in each.entries])
-                for message in messages:
-                    self._respond(message)
-            self._busy = False
-            self._idle.set()
 
     async def request_checkpoint_and_throttle(self) -> None:
         """After applying entries, request a checkpoint if one is due, and apply backpressure.
@@ -351,36 +380,45 @@ class EntryApplier:
                 detail=f"entry {entries[position].index} is for database {first.database_id}, which does not exist here"
             )
         self._leadership.roll_back_before_foreign_entries(hosted)
-        self.own_proposals.clear()  # these are from an earlier term and keep databases in memory
         if hosted.is_rolling_back:
             await hosted.wait_for_rollback()
-        run = self._collect_run(entries, position, hosted, first)
-        needed = [(entry.index, content) for entry, content in run if entry.index > hosted.base_index]
-        is_open = hosted.is_open
-        if is_open:
-            for _, content in needed:
-                hosted.machine.before_apply(content.metadata)
+        run, cost_bytes = self._collect_run(entries, position, hosted, first)
+        is_open, needed = hosted.is_open, self._begin_run(hosted, run)
         if hosted.partial_indexes is not None:
             await self._inject_parts(hosted, hosted.partial_indexes)
         if needed:
-            await hosted.inject_frames(needed)
-        for entry, content in run:
-            self._advance(entry.index)
-            if entry.index <= hosted.base_index:
-                hosted.skip_checkpointed_entry(entry.index, content)
-            elif is_open:
-                hosted.machine.on_applied(entry.index, content.metadata)
+            job, writer = partial(hosted.append_to_wal, needed), hosted.writer
+            is_inline = cost_bytes <= self._inline_bytes_max and writer.may_run_inline
+            hosted.record_injection(needed, writer.run_inline(job) if is_inline else await writer.run(job))
+        self._end_run(hosted, run, is_open=is_open)
         return position + len(run)
+
+    def _begin_run(self, hosted: HostedDatabase, run: _Run) -> _Run:
+        """Return the writes of ``run`` that the database file lacks, and announce them to the state machine."""
+        self.own_proposals.clear()  # these are from an earlier term and keep databases in memory
+        needed = run if run[0][0] > hosted.base_index else [one for one in run if one[0] > hosted.base_index]
+        if hosted.is_open:
+            for _, content in needed:
+                hosted.machine.before_apply(content.metadata)
+        return needed
+
+    def _end_run(self, hosted: HostedDatabase, run: _Run, *, is_open: bool) -> None:
+        for index, content in run:
+            self._advance(index)
+            if index <= hosted.base_index:
+                hosted.skip_checkpointed_entry(index, content)
+            elif is_open:
+                hosted.machine.on_applied(index, content.metadata)
 
     def _collect_run(
         self, entries: Sequence[Entry], position: int, hosted: HostedDatabase, first: FramesEntry
-    ) -> list[tuple[Entry, FramesEntry]]:
-        """Return the consecutive entries from ``position`` on that write pages to one database.
+    ) -> tuple[_Run, int]:
+        """Return the consecutive writes to one database from ``position`` on, and their cost in bytes.
 
         ``hosted`` is that database. Each entry names the write that its pages build on. The method
         checks that this is the database's preceding write (invariant "exact prefix").
         """
-        run: list[tuple[Entry, FramesEntry]] = []
+        run: _Run = []
         content: EntryContent | None = first
         previous, held_bytes = hosted.last_write_index, 0
         for entry in entries[position : position + self._run_entries_max]:
@@ -403,8 +441,8 @@ class EntryApplier:
                     )
                 hosted.verify_entry_follows_state(entry.index, content, entry.term, previous)
                 previous = entry.index
-            run.append((entry, content))
+            run.append((entry.index, content))
             held_bytes += decode_cost_bytes(content.frames)
             if held_bytes > self._run_bytes_max:  # small deltas can expand to many full pages
                 break
-        return run
+        return run, held_bytes

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 
-from dqlite_py.raft import Message
+from dqlite_py.raft import Entry
 from dqlite_py.replica.consensus.driver_ports import ApplierPort
 from dqlite_py.replica.core.read_index import AppliedIndex
 
@@ -80,28 +80,29 @@ class ApplyBatcher:
     def __init__(self, applied: AppliedIndex, delay_s: float) -> None:
         self._applied = applied
         self._delay_s = delay_s
-        self._pending: list[Message] = []
+        self._pending: list[Entry] = []
         self._timer: asyncio.TimerHandle | None = None
         applied.on_new_waiter = self.flush
 
-    def add(self, messages: Sequence[Message], *, more_expected: bool) -> None:
+    def add(self, entries: Sequence[Entry], *, more_expected: bool) -> None:
         """Add committed entries to the pending batch, and submit the batch for applying unless it can wait.
 
         The batch waits briefly only if more entries are expected and no task is waiting for the
         applied index.
         """
-        self._pending += messages
+        self._pending += entries
         if not more_expected or self._applied.has_waiters:
             self.flush()
-        elif self._pending and self._timer is None:
+        elif self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(self._delay_s, self.flush)
 
     def flush(self) -> None:
         """Submit all pending entries to the applier."""
-        self.stop()
-        pending, self._pending = self._pending, []
-        for message in pending:
-            self.applier.submit(message)
+        if self._timer is not None:
+            self.stop()
+        if self._pending:
+            pending, self._pending = self._pending, []
+            self.applier.submit(pending)
 
     def stop(self) -> None:
         """Cancel the timer, without submitting the pending entries."""

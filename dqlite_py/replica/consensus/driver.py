@@ -1,16 +1,15 @@
-"""The Raft driver: the Ready loop that connects the Raft core to the log and the network.
+"""The Raft driver: the loop that connects the Raft core to the log and the network.
 
-The core runs with asynchronous storage writes. Messages that do not depend on the local disk, such
-as a leader's appends and heartbeats, are sent immediately. Acknowledgements (append and vote
-responses, and a leader's acknowledgement of its own entries) are attached to a storage message, and
-are sent only after the fdatasync that covers it. Appends that queue up during one fdatasync share
-the next one.
+Messages that do not depend on the local disk, such as a leader's appends and heartbeats, are sent
+immediately. Acknowledgements (append and vote responses, and a leader's acknowledgement of its own
+entries) are attached to a ``LogWrite``, and are sent only after the fdatasync that covers it. Appends
+that queue up during one fdatasync share the next one.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -18,19 +17,19 @@ from typing import TYPE_CHECKING, Final
 from dqlite_py.errors import DataDiverged, DiskFull, ServerStopped
 from dqlite_py.lib.loop.shield import shielded
 from dqlite_py.raft import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     AcknowledgedEntriesLost,
     CommittedEntryConflict,
+    Entry,
     EntryKind,
     HardState,
+    LogWrite,
     Message,
     MessageKind,
     ProposalDropped,
     RaftError,
     RawNode,
-    Ready,
     Role,
+    Snapshot,
 )
 from dqlite_py.replica.consensus.commit_pacing import ApplyBatcher, CommitNotifier
 from dqlite_py.replica.consensus.driver_ports import (
@@ -41,7 +40,7 @@ from dqlite_py.replica.consensus.driver_ports import (
     SnapshotSenderPort,
 )
 from dqlite_py.replica.consensus.log_dispatcher import LogWriteDispatcher
-from dqlite_py.replica.consensus.member_changes import has_member_change, may_remove_member, uncommitted_removal_indexes
+from dqlite_py.replica.consensus.member_changes import may_remove_member, uncommitted_removal_indexes
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import SPACE_RETRY_S, retry_while_disk_full
 from dqlite_py.replica.journal.log_writer import AppendBatch, LogWriteResult
@@ -59,6 +58,10 @@ _APP_RESP: Final = MessageKind.APP_RESP
 _HAS_WATCHERS: Final = b"w"
 _APP: Final = MessageKind.APP
 _PRE_VOTE: Final = MessageKind.PRE_VOTE
+_SNAP: Final = MessageKind.SNAP
+_READ_INDEX_RESP: Final = MessageKind.READ_INDEX_RESP
+_LEADER: Final = Role.LEADER
+_NORMAL: Final = EntryKind.NORMAL
 _MAX_QUEUED_APPENDS: Final = 8192  # behind a stalled write; most carry only a response
 # Ignored while the log or its queue is full: each would queue a write, or make this member the leader.
 _NEED_THE_LOG: Final = frozenset(MessageKind[name] for name in ("APP", "SNAP", "VOTE", "PRE_VOTE", "TIMEOUT_NOW"))
@@ -84,17 +87,15 @@ class RaftDriver:
         self._tick_interval_s = env.limits.tick_interval_s
         self._commit_notifier = CommitNotifier(self.broadcast_commit, env.limits.commit_notify_delay_s)
         self._apply_batcher = ApplyBatcher(env.applied, env.limits.apply_delay_s)
-        self._has_watchers = False
         self._followers_with_watchers: set[int] = set()  # as of each member's last append response
         self.on_heartbeat: Callable[[], None] | None = None  # called before the core sees it
         self.stamper: CommitStamper  # set only on a server; a witness proposes nothing
         self._has_outputs = False  # the core may have outputs
         self._scheduled = False  # a callback will process them
-        self._is_deferred = False  # processing waits until responses to clients have been sent
         self._processing = False
         self._stopped = False
-        self._role_may_have_changed = True  # the role, the term or the leader
-        self._appends: list[Message] = []
+        self._reported_role: tuple[Role, int, int] | None = None  # with the term and the leader
+        self._appends: list[LogWrite] = []
         self._writing = False
         self._is_installing = False  # the current write is the installation of a snapshot
         self.leader_commit = 0  # the commit index in the latest append, which may be beyond the local log
@@ -134,7 +135,7 @@ class RaftDriver:
     @property
     def is_leader(self) -> bool:
         """Whether the Raft core has the leader role. The member may not be serving writes yet."""
-        return self.raft.role is Role.LEADER
+        return self.raft.role is _LEADER
 
     @property
     def election_timeout_s(self) -> float:
@@ -155,19 +156,19 @@ class RaftDriver:
         The replica stops if the message shows that this member's data has diverged from the
         cluster's.
         """
-        is_backed_up = self.is_log_full or len(self._appends) >= _MAX_QUEUED_APPENDS
-        if message.kind is _APP:
+        kind, is_backed_up = message.kind, self.is_log_full or len(self._appends) >= _MAX_QUEUED_APPENDS
+        if kind is _APP:
             self.leader_commit = message.commit
-        if self._stopped or (is_backed_up and message.kind in _NEED_THE_LOG):
+        if self._stopped or (is_backed_up and kind in _NEED_THE_LOG):
             return
-        if message.kind is _APP_RESP:
+        if kind is _APP_RESP:
             if message.context == _HAS_WATCHERS:
                 self._followers_with_watchers.add(message.from_)
             else:
                 self._followers_with_watchers.discard(message.from_)
-        elif message.kind is _HEARTBEAT and self.on_heartbeat is not None:
+        elif kind is _HEARTBEAT and self.on_heartbeat is not None:
             self.on_heartbeat()
-        elif message.kind is _PRE_VOTE and (self._is_storing_vote() or self._wins_tie(message)):
+        elif kind is _PRE_VOTE and (self._is_storing_vote() or self._wins_tie(message)):
             return
         self._has_outputs = True
         try:
@@ -206,7 +207,7 @@ class RaftDriver:
         ``schedule_outputs`` or ``process_outputs`` in the same event loop iteration.
         """
         raft = self.raft
-        if raft.role is not Role.LEADER or raft.term != term or not self.accepts_writes:
+        if raft.role is not _LEADER or raft.term != term or not self.accepts_writes:
             return None
         try:
             raft.propose([self.stamper.stamp(data)])
@@ -214,9 +215,8 @@ class RaftDriver:
             self.stamper.undo_stamp()
             return None
         self._has_outputs = True
-        for message in raft.take_append_messages():
-            self._send(message)
-            self._transport.flush()
+        self._commit_notifier.cancel_notification()  # the entry carries the commit index
+        self._send_messages()  # the followers need not wait while this member prepares its own write
         index = raft.log.last
         if hosted is not None:
             self._applier.own_proposals.append((term, index, hosted))
@@ -254,7 +254,7 @@ class RaftDriver:
         self.raft.forget_silent_leader()
         if self._commit > self._hard_state.commit:
             self._age_unstored_commit()
-        self._role_may_have_changed = True  # the core does not report an aborted transfer
+        self._reported_role = None  # an aborted transfer changes none of its parts
         self._has_outputs = True
 
     def campaign_if_sole_voter(self) -> None:
@@ -277,12 +277,12 @@ class RaftDriver:
 
     def send_commit_index(self, member_id: int) -> None:
         """Queue the commit index for one follower that waits for it. The caller flushes the transport."""
-        for message in self.raft.take_commit_notices(member_id):
+        for message in self.raft.take_commit_notices((member_id,)):
             self._send(message)
 
     def set_has_watchers(self, has_watchers: bool) -> None:
         """Set whether clients wait for the changes that this member applies; see ``ReplicaPort``."""
-        self._has_watchers = has_watchers
+        self.raft.append_response_context = _HAS_WATCHERS if has_watchers else b""
 
     def stop(self) -> None:
         """Stop the driver: ignore all further inputs and fail tasks that wait for the log."""
@@ -309,18 +309,11 @@ class RaftDriver:
         if self._processing:
             return
         self._processing = True
-        raft, log = self.raft, self.raft.log
         try:
             for _ in range(_MAX_ROUNDS_PER_ITERATION):  # outputs may cause new inputs
                 if not self._has_outputs or self._stopped:
                     break
                 self._has_outputs = False
-                if raft.role is Role.LEADER and log.committed > log.applied:
-                    resolved = self._applier.apply_own_proposals(raft.term, raft.commit)
-                    write_due = self._appends and not self._writing
-                    if resolved and log.last < log.offset_in_progress and not write_due:
-                        self._defer_until_responses_sent()
-                        return
                 self._process()
         except Exception as error:  # pragma: no cover - unexpected error
             self._fail(error)
@@ -329,107 +322,81 @@ class RaftDriver:
         if self._has_outputs:
             self.schedule_outputs()  # yield, or a single member could starve other tasks
 
-    def _defer_until_responses_sent(self) -> None:
-        """Postpone the Raft core's outputs until pending responses to clients have been sent.
-
-        Processing the outputs first would add to the clients' latency. A response needs up to three
-        event loop iterations to reach its socket: the current one, one to wake its task, and one to
-        batch it with other responses. The outputs wait that long, unless the core gets new inputs.
-        """
-        self._has_outputs = True
-        if not self._is_deferred:
-            self._is_deferred = True
-            soon = asyncio.get_running_loop().call_soon
-            soon(soon, soon, self._process_deferred)
-
-    def _process_deferred(self) -> None:
-        self._is_deferred = False
-        self.process_outputs()
-
     def _process(self) -> None:
-        raft = self.raft
-        if raft.has_ready():
-            self._handle_ready(raft.ready(writes_first=raft.role is not Role.LEADER))
-        elif self._appends:
+        """Carry out the core's outputs once. What clients and other members wait for comes first."""
+        raft, log = self.raft, self.raft.log
+        if raft.role is _LEADER and log.committed > log.applying:
+            self._applier.apply_own_proposals(raft.term, log.committed)
+        if (write := raft.take_write()) is not None:
+            self._append(write)
+        if raft.messages:
+            self._send_messages()
+        if raft.read_states:
+            reads, raft.read_states = raft.read_states, []
+            for read in reads:
+                self._barrier.on_read_confirmed(read.context, read.index)
+        if self._appends and not self._writing:
             self._write()
-        elif raft.has_unsent_commit:
-            self._announce_commit()
-        if self._role_may_have_changed:
-            self._role_may_have_changed = False
+        if (role := (raft.role, raft.term, raft.leader_id)) != self._reported_role:
+            self._reported_role = role
             self._leadership.react_to_role_change()
+        if raft.has_unsent_commit:
+            self._announce_commit()
+        if log.applying < log.committed and not self._stopped and (entries := log.next_committed()):
+            self._apply(entries)
+        if not self._appends and log.last < log.offset_in_progress:  # otherwise it may cover unwritten entries
+            self._commit = log.committed
 
-    def _handle_ready(self, ready: Ready) -> None:
-        """Carry out one Ready: send its messages, write its entries and apply what is committed."""
-        hard_state = ready.hard_state
-        if ready.soft_state is not None or (hard_state is not None and hard_state.term != self._hard_state.term):
-            self._role_may_have_changed = True
-        applies: list[Message] = []
-        confirms_read = False
-        for message in ready.messages:
-            if message.to == LOCAL_APPEND_THREAD:
-                self._append(message)
-            elif message.to == LOCAL_APPLY_THREAD:
-                applies.append(message)
-            elif message.kind is MessageKind.SNAP:
+    def _send_messages(self) -> None:
+        raft, confirms_read = self.raft, False
+        messages, raft.messages = raft.messages, []
+        for message in messages:
+            if message.kind is _SNAP:
                 self._snapshots.send(message)
             else:
                 self._send(message)
-                confirms_read |= message.kind is MessageKind.READ_INDEX_RESP
-        for read in ready.read_states:
-            self._barrier.on_read_confirmed(read.context, read.index)
-        changes_members = bool(applies) and has_member_change(applies)
-        if changes_members or (confirms_read and self.raft.has_unsent_commit):
-            # A member that learns of its own removal stops, so all others must learn the commit
-            # first. And a follower's read waits until the follower has applied the read index.
+                confirms_read = confirms_read or message.kind is _READ_INDEX_RESP
+        if confirms_read and raft.has_unsent_commit:  # the follower's read waits until it has applied that index
             self.broadcast_commit()
         self._transport.flush()
-        if self._appends:
-            self._write()
-        follows = self.raft.role is not Role.LEADER
-        if ready.entries and follows:
-            self._has_outputs = True  # committed entries have not been fetched yet
-        if applies:
-            # Waiting is pointless if a size limit held back entries that could be applied already.
-            last_index = ready.committed_entries[-1].index
-            more_expected = follows and self.raft.stable_commit <= last_index < self.raft.log.last
-            # Never delay a membership change: a member cannot campaign until it is applied.
-            may_wait = not (changes_members or self._has_watchers)
-            self._apply_batcher.add(applies, more_expected=more_expected and may_wait)
-        if not follows:
-            if self.raft.has_unsent_commit:
-                self._announce_commit()
-            else:
-                self._commit_notifier.cancel_notification()
+
+    def _apply(self, entries: tuple[Entry, ...]) -> None:
+        """Pass committed entries on. A follower may hold them briefly if it expects more."""
+        raft, log = self.raft, self.raft.log
+        # Waiting is pointless if a size limit held back entries that could be applied already.
+        may_wait = log.applying < log.last and not (log.is_applying_paused or raft.append_response_context)
+        for entry in entries:
+            if entry.kind is not _NORMAL:
+                may_wait = False  # a member cannot campaign until the change is applied
+                self.broadcast_commit()  # a member that learns of its own removal stops, so the others must know first
+                break
+        self._apply_batcher.add(entries, more_expected=may_wait and raft.role is not _LEADER)
+
+    def report_applied(self, entries: Sequence[Entry]) -> None:
+        """Report to the Raft core that the applier has finished these entries."""
+        raft, log = self.raft, self.raft.log
+        raft.report_applied(entries)
+        if log.applying < log.committed or log.last >= log.offset_in_progress:
+            self.schedule_outputs()
 
     def _announce_commit(self) -> None:
         """Schedule a commit notification. Followers with watchers get it at once, unless an entry is in flight."""
-        if self._followers_with_watchers and self.raft.log.committed == self.raft.log.last:
-            for member_id in self._followers_with_watchers:
-                self.send_commit_index(member_id)
+        raft = self.raft
+        if self._followers_with_watchers and raft.log.committed == raft.log.last:
+            for message in raft.take_commit_notices(self._followers_with_watchers):
+                self._send(message)
             self._transport.flush()
-        self._commit_notifier.schedule_notification()
+        if raft.has_unsent_commit:
+            self._commit_notifier.schedule_notification()
 
-    def _append(self, message: Message) -> None:
-        """Queue the Raft core's request to persist entries or state, for the next write to the log.
-
-        A request that only raises the commit index is not queued; the new index is just remembered.
-        """
-        for entry in message.entries:
+    def _append(self, write: LogWrite) -> None:
+        """Queue a write of the Raft core, and track the removals of members among its entries."""
+        for entry in write.entries:
             while self._removals and self._removals[-1] >= entry.index:
                 self._removals.pop()  # this entry overwrites the removal
-            if entry.kind is not EntryKind.NORMAL and may_remove_member(entry):
+            if entry.kind is not _NORMAL and may_remove_member(entry):
                 self._removals.append(entry.index)
-        known = self._hard_state
-        if (
-            message.entries
-            or self._appends
-            or message.responses
-            or message.snapshot is not None
-            or (message.term, message.vote) != (known.term, known.vote)
-        ):
-            self._appends.append(message)
-        else:
-            self._commit = max(self._commit, message.commit)
+        self._appends.append(write)
 
     def _send(self, message: Message) -> None:
         """Send a Raft message, without revealing a member's removal too early.
@@ -476,89 +443,81 @@ class RaftDriver:
         return self._hard_state
 
     def _write(self) -> None:
-        if self._writing or not self._appends:
-            return
-        messages, self._appends = self._appends, []
-        for position, message in enumerate(messages):
-            if message.snapshot is not None:
-                # Messages before a snapshot are written first, and those after it wait for it.
-                self._appends = messages[position + 1 :] if position == 0 else messages[position:]
-                if position == 0:
-                    self._writing = self._is_installing = True
-                    self._wake_waiters()
-                    self._tasks.spawn(self._install(message))
-                    return
-                messages = messages[:position]
+        """Start one write to the log for all queued ones. A snapshot is installed alone, in its turn."""
+        writes, batches = self._appends, list[AppendBatch]()
+        self._appends = []
+        for position, write in enumerate(writes):
+            if write.snapshot is not None and position:
+                writes, self._appends = writes[:position], writes[position:]
                 break
-        batches = [batch for message in messages if (batch := self._batch(message)) is not None]
-        if not batches:
-            self._acknowledge(messages)
-            return
-        self._submit(messages, batches)
-
-    def _submit(self, messages: list[Message], batches: list[AppendBatch]) -> None:
-        self._writing = True
-        # Any write can stall, and other members need this event loop for heartbeats.
-        future = self._log_dispatcher.write(batches, force_thread=bool(self.raft.peer_ids))
-        if future.done():  # written inline, so acknowledge without waiting for the next iteration
-            self._on_write_done(messages, batches, future)
+            if write.snapshot is not None:
+                self._appends = writes[1:]
+                self._writing = self._is_installing = True
+                self._wake_waiters()
+                self._tasks.spawn(self._install(write, write.snapshot, self.raft.leader_id))
+                return
+            if (batch := self._batch(write)) is not None:
+                batches.append(batch)
+        if batches:
+            self._submit(writes, batches)
         else:
-            future.add_done_callback(partial(self._on_write_done, messages, batches))
+            self._acknowledge(writes)
 
-    def _batch(self, message: Message) -> AppendBatch | None:
-        """Return the entries and hard state that must be written for ``message``, or None if nothing must be yet.
+    def _submit(self, writes: list[LogWrite], batches: list[AppendBatch]) -> None:
+        self._writing = True
+        done = partial(self._on_write_done, writes, batches)
+        if self.raft.peer_ids:  # any write can stall, and other members need this event loop for heartbeats
+            self._worker.start(partial(self.storage.write, batches), done)
+        else:
+            self._log_dispatcher.write(batches, done)
+
+    def _batch(self, write: LogWrite) -> AppendBatch | None:
+        """Return the entries and hard state that must be stored for ``write``, or None if nothing must be yet.
 
         A new commit index alone is not worth an immediate disk write. The stored commit index is only a
         lower bound. It is occasionally written along with entries, at the latest after a second, and
         always before a checkpoint (invariant "replay before SQL").
         """
-        known = self._hard_state
-        self._commit = max(self._commit, message.commit)
-        term, vote = (message.term, message.vote) if message.term else (known.term, known.vote)
+        known, term, vote = self._hard_state, write.term, write.vote
+        self._commit = max(self._commit, write.commit)
         elects = term != known.term or vote != known.vote
         is_due = self._commit_lag_s > 0 or self._commit - known.commit >= _MAX_DURABLE_COMMIT_LAG
-        if elects or (message.entries and is_due):
-            return AppendBatch(entries=message.entries, hard_state=self._next_hard_state(term, vote))
-        return AppendBatch(entries=message.entries) if message.entries else None
+        if elects or (write.entries and is_due):
+            return AppendBatch(write.entries, self._next_hard_state(term, vote))
+        return AppendBatch(write.entries) if write.entries else None
 
     def _on_write_done(
-        self, messages: list[Message], batches: list[AppendBatch], done: asyncio.Future[LogWriteResult]
+        self,
+        writes: list[LogWrite],
+        batches: list[AppendBatch],
+        result: LogWriteResult | None,
+        error: BaseException | None,
     ) -> None:
-        self.is_log_full = _lacks_space(done)
+        self.is_log_full = isinstance(error, DiskFull)
         if self.is_log_full:  # ``_writing`` stays set, so that nothing overtakes these batches
             self._wake_waiters()
-            self._tasks.spawn(self._submit_later(messages, batches))
+            self._tasks.spawn(self._submit_later(writes, batches))
             return
         self._writing = False
-        result = self._result(done)
-        if result is None:
+        if self._stopped:
+            return
+        if error is not None:
+            self._fail(error)
             return
         try:
-            self._acknowledge(messages, result)
+            self._acknowledge(writes, result)
         except Exception as failure:  # pragma: no cover - unexpected error
             self._fail(failure)
 
-    async def _submit_later(self, messages: list[Message], batches: list[AppendBatch]) -> None:
+    async def _submit_later(self, writes: list[LogWrite], batches: list[AppendBatch]) -> None:
         await asyncio.sleep(SPACE_RETRY_S)
         if not self._stopped:
-            self._submit(messages, batches)
+            self._submit(writes, batches)
 
     def _wake_waiters(self) -> None:
         if self._log_advanced is not None:
             self._log_advanced.set_result(None)
             self._log_advanced = None
-
-    def _result(self, done: asyncio.Future[LogWriteResult]) -> LogWriteResult | None:
-        """Return the result of a log write; None if the write failed or the driver has stopped."""
-        if done.cancelled():  # pragma: no cover - shutdown race
-            return None
-        error = done.exception()  # retrieve it even after a stop, or asyncio logs it
-        if self._stopped:
-            return None
-        if error is not None:
-            self._fail(error)
-            return None
-        return done.result()
 
     def _fail(self, error: BaseException) -> None:
         """Stop the driver immediately, and stop the replica with ``error``.
@@ -570,48 +529,40 @@ class RaftDriver:
         self.stop()
         self._tasks.abort(error)
 
-    def _acknowledge(self, messages: list[Message], result: LogWriteResult | None = None) -> None:
-        """Deliver the Raft acknowledgements that were waiting for log writes to become durable.
+    def _acknowledge(self, writes: list[LogWrite], result: LogWriteResult | None = None) -> None:
+        """Deliver the Raft acknowledgements that were waiting for ``writes``, whose outcome is ``result``.
 
-        ``messages`` are the Raft core's requests for those writes, and ``result`` is their outcome.
         The order of steps matters. Acknowledgements to peers are sent first, because the leader is
         waiting for them. Then the new entries are made readable from storage. The local Raft core
         gets its acknowledgements last, because it may read those entries.
         """
-        others = False
-        for message in messages:
-            for response in message.responses:
+        for write in writes:
+            for response in write.responses:
                 if response.to != self._member_id:
-                    if self._has_watchers and response.kind is _APP_RESP:
-                        response = replace(response, context=_HAS_WATCHERS)
                     self._transport.send(response, soon=False)
-                    others = True
-        if others:
-            self._transport.flush()
+        self._transport.flush()
         if result is not None:
             self.storage.publish(result)
-        for message in messages:
-            for response in message.responses:
-                if response.to == self._member_id:
-                    self.raft.step(response)
-        self._wake_waiters()
+        for write in writes:
+            self.raft.report_written(write)
+        if self._log_advanced is not None:
+            self._wake_waiters()
         self._has_outputs = True
         self.process_outputs()
 
-    async def _install(self, message: Message) -> None:
+    async def _install(self, write: LogWrite, snapshot: Snapshot, leader_id: int) -> None:
         """Install a received snapshot, then acknowledge it (invariant "atomic snapshot")."""
         known = self._hard_state
         try:
-            if message.term and (message.term, message.vote) != (known.term, known.vote):
+            if (write.term, write.vote) != (known.term, known.vote):
                 # Store only term and vote now. The commit index and entries follow the snapshot.
                 # Not covered: concurrent snapshot.
-                elected = HardState(message.term, message.vote, known.commit)  # pragma: no cover
+                elected = HardState(write.term, write.vote, known.commit)  # pragma: no cover
                 self._hard_state = elected  # pragma: no cover
                 await self._store(AppendBatch(hard_state=elected))  # pragma: no cover
-            await self._installer.install(message)
-            assert message.snapshot is not None
-            self._on_commit_durable(message.snapshot.index)
-            batch = self._batch(message)
+            await self._installer.install(snapshot, leader_id)
+            self._on_commit_durable(snapshot.index)
+            batch = self._batch(write)
             if batch is not None:
                 await self._store(batch)
         except Exception as error:
@@ -619,10 +570,10 @@ class RaftDriver:
             return
         self._writing = self._is_installing = False
         if not self._stopped:  # pragma: no branch - shutdown race
-            self._acknowledge([message])
+            self._acknowledge([write])
 
     async def _store(self, batch: AppendBatch) -> None:
-        result = await retry_while_disk_full(lambda: self._log_dispatcher.write([batch], force_thread=True))
+        result = await retry_while_disk_full(lambda: self._worker.run(partial(self.storage.write, [batch])))
         self.storage.publish(result)
 
     async def wait_durable(self, index: int, *, waits_for_space: bool = True) -> None:
@@ -660,18 +611,14 @@ class RaftDriver:
         await shielded(future)  # the write must be published even if the caller is cancelled
 
     def _commit_stored(self, index: int, done: asyncio.Future[LogWriteResult]) -> None:
-        result = None if _lacks_space(done) else self._result(done)
-        if result is None:
+        # The error is retrieved even after a stop, or asyncio logs it.
+        if done.cancelled() or isinstance(done.exception(), DiskFull) or self._stopped:
             return
         try:
-            self.storage.publish(result)
+            self.storage.publish(done.result())
             self._on_commit_durable(index)
-        except Exception as failure:  # pragma: no cover - unexpected error
+        except Exception as failure:
             self._fail(failure)
-
-
-def _lacks_space(done: asyncio.Future[LogWriteResult]) -> bool:
-    return not done.cancelled() and isinstance(done.exception(), DiskFull)
 
 
 def data_divergence_error(member_id: int, error: AcknowledgedEntriesLost | CommittedEntryConflict) -> DataDiverged:

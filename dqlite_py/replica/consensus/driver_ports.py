@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from dqlite_py.raft import Message
+from dqlite_py.raft import Entry, Message, Snapshot
 
 if TYPE_CHECKING:
     from dqlite_py.replica.storage.hosted_database import HostedDatabase
@@ -16,14 +17,11 @@ class ApplierPort(Protocol):
 
     own_proposals: deque[tuple[int, int, HostedDatabase]]
 
-    def apply_own_proposals(self, term: int, index: int) -> bool:
-        """Apply the committed writes up to ``index`` that this leader executed itself.
+    def apply_own_proposals(self, term: int, index: int) -> None:
+        """Apply the committed writes up to ``index`` that this leader executed itself."""
 
-        Returns whether there were any.
-        """
-
-    def submit(self, message: Message) -> None:
-        """Apply the committed entries in ``message``, then report that to the Raft core."""
+    def submit(self, entries: Sequence[Entry]) -> None:
+        """Apply committed entries, now or later, and then call ``RaftDriver.report_applied``."""
 
 
 class RoleObserver(Protocol):
@@ -53,5 +51,5 @@ class SnapshotSenderPort(Protocol):
 class SnapshotInstallerPort(Protocol):
     """The component that installs received snapshots."""
 
-    async def install(self, message: Message) -> None:
-        """Durably replace all local state by the snapshot in ``message``."""
+    async def install(self, snapshot: Snapshot, leader_id: int) -> None:
+        """Durably replace all local state by the snapshot that ``leader_id`` has sent."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -17,7 +17,7 @@ from dqlite_py.errors import (
     TooManyLearners,
     UnhealthyCluster,
 )
-from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, EntryKind, Message, decode_conf_change
+from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, EntryKind, decode_conf_change
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog, pack_member, unpack_member
 from dqlite_py.replica.journal.raft_storage import RaftStorage
@@ -153,15 +153,6 @@ def _has_started(member: Member) -> bool:
 
 _SCAN_BYTES: Final = 4 << 20
 _MAY_END_A_VOTE: Final = (ConfChangeKind.REMOVE_NODE, ConfChangeKind.ADD_LEARNER_NODE)
-
-
-def has_member_change(applies: Sequence[Message]) -> bool:
-    """Return whether any of these committed entries is a membership change."""
-    for message in applies:
-        for entry in message.entries:
-            if entry.kind is not EntryKind.NORMAL:
-                return True
-    return False
 
 
 def may_remove_member(entry: Entry) -> bool:

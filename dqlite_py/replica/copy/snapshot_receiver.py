@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from dqlite_py.errors import CopyRefused, DiskFull, PeerFailed, ReadInterrupted, SnapshotDamaged
 from dqlite_py.lib.seams import Disk, DiskFile
-from dqlite_py.raft import Message
+from dqlite_py.raft import Snapshot
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
@@ -301,9 +301,9 @@ class SnapshotReceiver:
         self._space.expect(incoming.header)
         return incoming
 
-    def can_install_snapshot(self, message: Message) -> bool:
+    def can_install_snapshot(self, snapshot: Snapshot | None) -> bool:
         """Return whether all files of the snapshot in a Raft message have been received."""
-        snapshot, incoming = message.snapshot, self._incoming
+        incoming = self._incoming
         return (
             snapshot is not None
             and incoming is not None
@@ -311,14 +311,14 @@ class SnapshotReceiver:
             and (incoming.header.index, incoming.header.term) == (snapshot.index, snapshot.term)
         )
 
-    def take_for_install(self, message: Message) -> IncomingSnapshot:
+    def take_for_install(self, snapshot: Snapshot, leader_id: int) -> IncomingSnapshot:
         """Remove and return the completely received snapshot, so that it can be installed."""
-        assert self.can_install_snapshot(message)
+        assert self.can_install_snapshot(snapshot)
         incoming, self._incoming = self._incoming, None
         assert incoming is not None
-        self._env.counters.snapshots_received[message.from_] += 1
+        self._env.counters.snapshots_received[leader_id] += 1
         self._env.counters.snapshot_save_s.observe(incoming.duration_s)
-        self._env.counters.snapshot_receive_s[message.from_].observe(incoming.duration_s)
+        self._env.counters.snapshot_receive_s[leader_id].observe(incoming.duration_s)
         return incoming
 
 
@@ -334,8 +334,8 @@ class SnapshotInstaller:
     _changes: CatalogChangeApplier
     _leadership: Leadership
 
-    async def install(self, message: Message) -> None:
-        """Install the snapshot that ``message`` refers to. The result is durable on return.
+    async def install(self, snapshot: Snapshot, leader_id: int) -> None:
+        """Install the snapshot that ``leader_id`` has sent. The result is durable on return.
 
         The snapshot's files are already durable in a new directory. Replacing the manifest, which
         names the current directory, switches to them atomically. Only then is the log restarted and
@@ -344,13 +344,13 @@ class SnapshotInstaller:
         await self._applier.wait_idle()
         self._env.counters.is_installing_snapshot = True
         try:
-            await self._install(message)
+            await self._install(snapshot, leader_id)
         finally:
             self._env.counters.is_installing_snapshot = False
 
-    async def _install(self, message: Message) -> None:
+    async def _install(self, snapshot: Snapshot, leader_id: int) -> None:
         async with self._checkpointer.lock, self._env.applied.lock:
-            incoming = self._receiver.take_for_install(message)
+            incoming = self._receiver.take_for_install(snapshot, leader_id)
             header = incoming.header
             catalog = catalogs.decode(header.catalog)
             old_generation = self._databases.generation

@@ -91,7 +91,8 @@ class FileWorker(GuardedWorker):
         super().__init__(worker)
         self._directory = directory
 
-    def _run(self, job: Callable[[], T]) -> T:
+    def run_inline(self, job: Callable[[], T]) -> T:
+        """Call ``job``, and handle its error."""
         try:
             return job()
         except OSError as error:
@@ -113,7 +114,8 @@ class FailStopWorker(GuardedWorker):
         super().__init__(worker)
         self._failure: DiskFailed | None = None
 
-    def _run(self, job: Callable[[], T]) -> T:
+    def run_inline(self, job: Callable[[], T]) -> T:
+        """Call ``job``, and handle its error."""
         if self._failure is not None:
             raise self._failure
         try:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from dqlite_py.raft import LocalMessageFromPeer, Message, MessageKind, PeerNotFound, ProposalDropped
+from dqlite_py.raft import LocalMessageFromPeer, Message, MessageKind, PeerNotFound, ProposalDropped, Snapshot
 from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import CallRouter
@@ -18,6 +18,7 @@ from dqlite_py.replica.peers.transport import PeerTransport
 
 MAX_TRACKED_REJECTIONS = 64
 REJECTION_LOG_QUIET_S = 60.0
+_SNAP, _PROP = MessageKind.SNAP, MessageKind.PROP
 
 
 class RejectionLogLimiter:
@@ -40,8 +41,8 @@ class SnapshotReceiverPort(Protocol):
 
     is_installing: bool
 
-    def can_install_snapshot(self, message: Message) -> bool:
-        """Return whether a snapshot's files have arrived, so that Raft may process its ``message``."""
+    def can_install_snapshot(self, snapshot: Snapshot | None) -> bool:
+        """Return whether a snapshot's files have arrived, so that Raft may process it."""
 
 
 @dataclass(eq=False, repr=False)
@@ -103,14 +104,15 @@ class PeerEventHandler:
 
     def on_message(self, message: Message) -> None:
         """Pass a Raft message from a peer to the driver."""
-        if message.kind is MessageKind.SNAP and not self._snapshot_receiver.can_install_snapshot(message):
+        is_snapshot = message.kind is _SNAP
+        if is_snapshot and not self._snapshot_receiver.can_install_snapshot(message.snapshot):
             # Not covered: repeated message. Its files are missing, so the leader sends them again.
             return  # pragma: no cover
-        if message.kind is MessageKind.PROP:
+        if message.kind is _PROP:
             return  # proposals are never forwarded (invariant "exact prefix")
         try:
             self._driver.step(message)
-            if message.kind is MessageKind.SNAP:
+            if is_snapshot:
                 # The received files must not change until the snapshot is installed.
                 self._snapshot_receiver.is_installing = self._raft.has_unstable_snapshot
         except (LocalMessageFromPeer, PeerNotFound, ProposalDropped) as error:

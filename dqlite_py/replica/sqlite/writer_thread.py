@@ -23,7 +23,8 @@ class WriterThread(GuardedWorker):
         super().__init__(worker)
         self._path = path
 
-    def _run(self, job: Callable[[], T]) -> T:
+    def run_inline(self, job: Callable[[], T]) -> T:
+        """Call ``job``, and handle its error."""
         try:
             return job()
         except apsw.Error as error:

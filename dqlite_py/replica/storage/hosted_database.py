@@ -229,22 +229,23 @@ class HostedDatabase:
                 f"term {entry.term}, but follows entry {previous} in term {entry_term}"
             )
 
-    async def inject_frames(self, batches: Sequence[tuple[int, FramesEntry]]) -> None:
-        """Append the page images of committed entries to the in-memory WAL, and make them visible.
+    @property
+    def may_inject_inline(self) -> bool:
+        """Whether ``append_to_wal`` may run on the event loop now, for entries that are whole transactions."""
+        is_settled = not (self.speculation or self.is_rolling_back) and self.partial_indexes is None
+        return is_settled and self.handles.phase is OPEN and self.writer.may_run_inline
 
-        The entries are appended in order. Any uncommitted writes of this member must have been
+    def append_to_wal(self, batches: Sequence[tuple[int, FramesEntry]]) -> list[CorruptFile | None]:
+        """(as a job of the writer) Append the page images of committed entries to the WAL, and make them visible.
+
+        Pass the result to ``record_injection``. Any uncommitted writes of this member must have been
         rolled back. A large transaction spans several entries. If one is in progress, the call must
         pass its last entry, and its earlier entries must already be in the WAL.
         """
-        assert not self.speculation
-        assert not self.is_rolling_back
+        return [self.db.append_entry_pages_to_wal(entry.frames) for _, entry in batches]
 
-        def job() -> list[CorruptFile | None]:
-            return [self.db.append_entry_pages_to_wal(entry.frames) for _, entry in batches]
-
-        size_bytes = sum(frames.decode_cost_bytes(entry.frames) for _, entry in batches)
-        inline = size_bytes <= self._limits.max_inline_job_bytes
-        errors = await (self.writer.run_inline_if_idle(job) if inline else self.writer.run(job))
+    def record_injection(self, batches: Sequence[tuple[int, FramesEntry]], errors: list[CorruptFile | None]) -> None:
+        """Record that ``append_to_wal`` has appended ``batches``, and handle the damage that it has found."""
         for damage in filter(None, errors):
             self._handle_missing_page(damage)
         self._nonempty_wals[self.record.creation_index] = self

@@ -466,17 +466,23 @@ class WritePipeline:
                 return outcome, metadata, MergeableCommit(changed, hosted.db.deltas.bases(changed))
             return outcome, metadata, hosted.db.deltas.encode(changed)
 
-        run = hosted.writer.run_inline_if_idle if inline else hosted.writer.run
-        future = run(job)
         done = partial(self._on_executed, self._epoch, hosted.batch_number, batch_requests)
-        if future.done() and not self._nested:  # it ran inline, so continue in this iteration
-            self._nested = True
-            try:
-                done(future)
-            finally:
-                self._nested = False
-        else:
-            future.add_done_callback(done)
+        if not (inline and hosted.writer.may_run_inline):
+            hosted.writer.start(job, done)
+            return
+        outcome: tuple[ExecutedBatch | None, Exception | None]
+        try:
+            outcome = hosted.writer.run_inline(job), None
+        except Exception as error:  # as on the thread
+            outcome = None, error
+        if self._nested:  # a long queue must not block the event loop
+            asyncio.get_running_loop().call_soon(done, *outcome)
+            return
+        self._nested = True
+        try:
+            done(*outcome)
+        finally:
+            self._nested = False
 
     async def _propose_in_parts(
         self, epoch: int, number: int, batch_requests: list[WriteRequest], outcome: BatchOutcome, metadata: bytes
@@ -529,16 +535,18 @@ class WritePipeline:
         self.run_next_batch()
 
     def _on_executed(
-        self, epoch: int, number: int, batch_requests: list[WriteRequest], done: asyncio.Future[ExecutedBatch]
+        self,
+        epoch: int,
+        number: int,
+        batch_requests: list[WriteRequest],
+        executed: ExecutedBatch | None,
+        error: BaseException | None,
     ) -> None:
         """Handle a batch that the writer thread has executed: propose it to Raft, and start the next batch.
 
         An unexpected error is caught and stops the replica, because the event loop would only log
         it.
         """
-        if done.cancelled():  # pragma: no cover - shutdown race
-            return
-        error = done.exception()
         if number == self._hosted.long_batch_number:
             self._progress_s = self._clock.now_s()
         try:
@@ -547,8 +555,8 @@ class WritePipeline:
                 if self._hosted.damage.page_numbers and epoch == self._epoch:
                     self._roll_back(self._hosted)  # the next leader has an intact file
             elif epoch == self._epoch:  # otherwise ``stop`` has failed the requests
-                if error is None:
-                    self._propose(number, batch_requests, *done.result())
+                if executed is not None:
+                    self._propose(number, batch_requests, *executed)
                 else:
                     self._executing = None
                     self._count_finished(number)  # the retry may come much later, or never
@@ -562,7 +570,7 @@ class WritePipeline:
         except Exception as failure:
             self._tasks.fail(failure)
 
-    def _retry(self, batch_requests: list[WriteRequest], error: BaseException) -> None:
+    def _retry(self, batch_requests: list[WriteRequest], error: BaseException | None) -> None:
         """Requeue a batch that has failed as a whole, and halve the batch size for now.
 
         A batch of a single request fails instead. A request whose statement was abandoned fails when it

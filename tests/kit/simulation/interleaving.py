@@ -306,14 +306,10 @@ class InterleavedWorker(SimWorker):
     def is_idle(self) -> bool:
         return not self._pending_jobs
 
-    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run ``job`` on the event loop in most of the cases in which a real worker would."""
-        if self._pending_jobs or self._rng.random() < 0.2:
-            return self.run(job)
-        future = self._queue(job)
-        self._jobs.clear()
-        _settle(future, *_outcome_of(job))
-        return future
+    @property
+    def may_run_inline(self) -> bool:
+        """True in most of the cases in which it is for a real worker."""
+        return not (self._pending_jobs or self._closed or self.owner.stopped) and self._rng.random() >= 0.2
 
     def _schedule(self) -> None:
         self._interleaver.busy[self] = None

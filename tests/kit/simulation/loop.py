@@ -19,6 +19,7 @@ from weakref import WeakSet
 import apsw
 
 from dqlite_py.errors import ServerStopped
+from dqlite_py.lib.seams import JobCallback
 
 T = TypeVar("T")
 
@@ -211,6 +212,17 @@ def quick_jobs(rng: random.Random, name: str) -> float:
     return rng.uniform(10e-6, 100e-6) if rng.random() < 0.95 else rng.uniform(1e-3, 5e-3)
 
 
+def call_when_done(future: asyncio.Future[T], done: JobCallback[T]) -> None:
+    """Pass the outcome of a job's future to ``done``, for a fake of ``Worker.start``."""
+
+    def report(_: object) -> None:
+        if not future.cancelled():
+            error = future.exception()
+            done(future.result() if error is None else None, error)
+
+    future.add_done_callback(report)
+
+
 class SimWorkers:
     """One node's simulated worker threads, as a ``seams.WorkerFactory``.
 
@@ -273,14 +285,17 @@ class SimWorker:
     def is_idle(self) -> bool:
         return not self._jobs
 
-    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run ``job`` inline in half of the cases in which a real worker would."""
-        on_the_spot = not self._jobs and self._rng.random() < 0.5
-        if not on_the_spot:
-            return self.run(job)
-        future = self._queue(job)
-        self._run_first()
-        return future
+    def start(self, job: Callable[[], T], done: JobCallback[T]) -> None:
+        call_when_done(self.run(job), done)
+
+    @property
+    def may_run_inline(self) -> bool:
+        """True in half of the cases in which it is for a real worker."""
+        return not (self._jobs or self._closed or self._owner.stopped) and self._rng.random() < 0.5
+
+    def run_inline(self, job: Callable[[], T]) -> T:
+        assert self.is_idle, "an inline job overtakes a queued one"
+        return job()
 
     def _queue(self, job: Callable[[], T]) -> asyncio.Future[T]:
         if self._closed or self._owner.stopped:

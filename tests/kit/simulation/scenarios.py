@@ -14,7 +14,7 @@ from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.replica.core.limits import ReplicaLimits
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.simulation.loop import quick_jobs, run_virtual
+from tests.kit.simulation.loop import call_when_done, quick_jobs, run_virtual
 
 SCENARIO_LIMIT_S = 600.0
 
@@ -132,8 +132,10 @@ class LateResultWorker:
 
         return asyncio.ensure_future(late())
 
-    def run_inline_if_idle(self, job: Callable[[], Any]) -> asyncio.Future[Any]:
-        return self.run(job)
+    def start(self, job: Callable[[], Any], done: Callable[..., None]) -> None:
+        call_when_done(self.run(job), done)
+
+    may_run_inline = False
 
     def expedite(self) -> None:
         self._worker.expedite()

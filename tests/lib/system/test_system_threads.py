@@ -156,13 +156,10 @@ def test_a_short_job_of_an_idle_worker_runs_inline() -> None:
         worker = workers.create_worker("writer")
         where = lambda: threading.current_thread().name  # noqa: E731
         here = where()
-        first = worker.run_inline_if_idle(where)
-        assert first.done()
-        assert await first == here
-        with pytest.raises(ZeroDivisionError):
-            await worker.run_inline_if_idle(lambda: 1 // 0)
+        assert worker.may_run_inline
+        assert worker.run_inline(where) == here
         assert await worker.run(where) == "writer"
-        assert await worker.run_inline_if_idle(where) == here
+        assert worker.may_run_inline
 
     with_workers(test)
 
@@ -171,21 +168,17 @@ def test_a_short_job_neither_overtakes_nor_overlaps_a_queued_one() -> None:
     async def test(workers: ThreadWorkerFactory) -> None:
         worker = workers.create_worker("writer")
         go = threading.Event()
-        order: list[str] = []
-        worker.run(lambda: (go.wait(20), order.append("slow")))
-        short = worker.run_inline_if_idle(lambda: order.append("short"))
-        assert not short.done()
+        slow = worker.run(lambda: go.wait(20))
+        assert not worker.may_run_inline
         go.set()
-        await short
-        assert order == ["slow", "short"]
+        await slow
         # Its result has not reached the loop yet, so the job still counts as pending.
         ended = threading.Event()
         late = worker.run(ended.set)
         assert ended.wait(20)
-        after = worker.run_inline_if_idle(lambda: threading.current_thread().name)
-        assert not after.done()
+        assert not worker.may_run_inline
         assert await late is None
-        assert await after == "writer"
+        assert worker.may_run_inline
 
     with_workers(test)
 
@@ -194,8 +187,7 @@ def test_a_closed_worker_refuses_short_jobs() -> None:
     async def test(workers: ThreadWorkerFactory) -> None:
         worker = workers.create_worker("writer")
         worker.close()
-        with pytest.raises(ServerStopped):
-            worker.run_inline_if_idle(lambda: None)
+        assert not worker.may_run_inline
 
     with_workers(test)
 
@@ -285,7 +277,7 @@ def test_jobs_wait_in_order_while_no_thread_can_be_started(monkeypatch: pytest.M
         workers.create_worker("busy", pool_share=0.5).run(go.wait)
         refuse_threads(monkeypatch)
         pooled, own = workers.create_worker("writer", pool_share=0.5), workers.create_worker("log")
-        waiting = [pooled.run(lambda: order.append("first")), pooled.run_inline_if_idle(lambda: order.append("second"))]
+        waiting = [pooled.run(lambda: order.append("first")), pooled.run(lambda: order.append("second"))]
         go.set()
         await own.run(lambda: order.append("own"))  # it takes the only thread, and keeps it
         monkeypatch.undo()

@@ -43,7 +43,6 @@ message = st.builds(
     reject=st.booleans(),
     reject_hint=number,
     context=st.binary(max_size=30),
-    responses=st.just(()),
 )
 
 
