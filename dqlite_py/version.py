@@ -15,6 +15,13 @@ import os
 from typing import Final
 
 RELEASE: Final = "0.8.0.dev0"
+PREVIOUS_RELEASE: Final = "0.7.0"
+"""The oldest release that can form a cluster with this one."""
+
+UPGRADE_ADVICE: Final = (
+    f"upgrade all members to {PREVIOUS_RELEASE} first, "
+    "or stop all members and upgrade them together (see docs/upgrading.md)"
+)
 COMMIT_LENGTH: Final = 7
 SOURCE_ROOT: Final = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
 PROJECT_NAME_LINE: Final = 'name = "dqlite_py"'

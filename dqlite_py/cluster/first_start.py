@@ -29,7 +29,7 @@ from dqlite_py.cluster.peer_probe import MAX_FIRST_FRAME_BYTES, require_supporte
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import DqliteError, InvalidSetting, PeerTooOld, StartRefused
 from dqlite_py.lib.config import DEFAULT_PEER_URLS, Endpoint, JoinConfig, MemberConfig, ServerConfig, TlsConfig
-from dqlite_py.lib.config.endpoint import TCP_SCHEMES
+from dqlite_py.lib.endpoint import TCP_SCHEMES
 from dqlite_py.lib.seams import Network, Random, Stream
 from dqlite_py.lib.system.network import NetworkTls, TcpNetwork
 from dqlite_py.lib.system.tls.contexts import TlsFiles

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 from dqlite_py.cluster.canonical import Field, canonical_encode
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import AuthenticationFailed, InvalidSetting
-from dqlite_py.lib.config.endpoint import TCP_SCHEMES, Endpoint
+from dqlite_py.lib.endpoint import TCP_SCHEMES, Endpoint
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import pack_member

@@ -28,7 +28,7 @@ from dqlite_py.cluster.join_protocol import JoinNonces, JoinRequest, JoinRespons
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import AuthenticationFailed, StartRefused
 from dqlite_py.lib.config import Endpoint, TlsConfig
-from dqlite_py.lib.config.endpoint import TCP_SCHEMES
+from dqlite_py.lib.endpoint import TCP_SCHEMES
 from dqlite_py.lib.http.grpc.client import HUNG_UP_MESSAGE, call_unary
 from dqlite_py.lib.http.grpc.service import Code, GrpcError
 from dqlite_py.lib.loop.executor import run_in_daemon_thread

@@ -12,7 +12,7 @@ from dqlite_py import errors
 from dqlite_py.lib.seams import delay_to_next_multiple
 from dqlite_py.lib.system import audit
 from dqlite_py.replica.contract import Member, ReplicaPort
-from dqlite_py.replica.peers.contract import PREVIOUS_RELEASE
+from dqlite_py.version import PREVIOUS_RELEASE
 
 log = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ assert gc.isenabled() or sys.argv[1] == "--help"
 print(*sys.modules)
 sys.exit(code)
 """
-MAX_OWN_MODULES_OF_STATUS = 100
+MAX_OWN_MODULES_OF_STATUS = 65
 
 
 def loaded_modules(directory: Path, *arguments: str) -> set[str]:
@@ -51,7 +51,16 @@ def test_status_of_a_healthy_cluster_loads_neither_the_installer_nor_the_diagnos
     assert below(modules, "dqlite_py.admin.installer") == {"layout", "virtual_ip_status"}
     assert below(modules, "dqlite_py.admin.remote") == {"endpoints", "rpc", "sockets", "survey"}
     assert not modules & {"apsw", "cryptography", "ctypes", "http.client", "rich", "wcwidth", "yaml"}
-    assert not below(modules, "dqlite_py") & {"backup", "client", "lib.http", "replica.journal", "sql", "vfs"}
+    assert not below(modules, "dqlite_py") & {
+        "backup",
+        "client",
+        "lib.config",
+        "lib.http",
+        "raft",
+        "replica",
+        "sql",
+        "vfs",
+    }
     assert len(below(modules, "dqlite_py")) <= MAX_OWN_MODULES_OF_STATUS
 
 

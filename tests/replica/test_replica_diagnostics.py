@@ -16,7 +16,7 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.network.peer_events import MAX_TRACKED_REJECTIONS, REJECTION_LOG_QUIET_S, RejectionLogLimiter
 from dqlite_py.replica.network.reachability import PeerView
-from dqlite_py.replica.peers.contract import UPGRADE_ADVICE
+from dqlite_py.version import UPGRADE_ADVICE
 from tests.kit.simulation.cluster import SimCluster, SimReplica
 from tests.kit.simulation.scenarios import isolate, leader_of, others_than, put, run_scenario
 from tests.replica.replica_env import partial_env

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from dqlite_py.cli.main import main
-from dqlite_py.replica.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE
+from dqlite_py.version import PREVIOUS_RELEASE, UPGRADE_ADVICE
 from harness.etcd_client import RpcFailed
 from harness.mixed_versions import CURRENT_SERVER, released_server, restart_all_as, restart_as, runs_as
 from harness.processes import START_TIMEOUT_S, Cluster, ServerProcess, eventually

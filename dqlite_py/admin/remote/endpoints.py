@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from dqlite_py.errors import DqliteError, InvalidSetting
-from dqlite_py.lib.config.endpoint import Endpoint
+from dqlite_py.lib.endpoint import Endpoint
 from dqlite_py.lib.system.tls.authority import (
     UntrustedServer,
     client_context_for_bundle,

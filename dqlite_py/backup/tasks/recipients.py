@@ -18,7 +18,7 @@ import logging
 import os
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from dqlite_py.backup.formats import segments, snapshot_names
 from dqlite_py.backup.formats.inventory import BackupLister
@@ -30,7 +30,9 @@ from dqlite_py.backup.tasks.destination import BackupDestination
 from dqlite_py.backup.tasks.health import BackupHealth
 from dqlite_py.errors import OutcomeUnknown, PeerFailed, RequestRefused
 from dqlite_py.lib.seams import delay_to_next_multiple
-from dqlite_py.replica.replica import Replica
+
+if TYPE_CHECKING:  # `snapshot save` imports this module, and needs no replica
+    from dqlite_py.replica.replica import Replica
 
 RECIPIENTS_PEER_CALL: Final = "backup.recipients"
 # In the data directory, so that a member that starts before the others does not write plaintext.

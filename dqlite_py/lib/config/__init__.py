@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from dqlite_py.lib.config.backup_settings import SnapshotConfig
 from dqlite_py.lib.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, Topic, env_variable_name
-from dqlite_py.lib.config.endpoint import Endpoint
 from dqlite_py.lib.config.etcd_flags import UNSUPPORTED_FLAGS, UnsupportedFlag, flag_aliases
 from dqlite_py.lib.config.loading import DEFAULT_PEER_URLS, load
 from dqlite_py.lib.config.misspellings import nearest
@@ -31,6 +30,7 @@ from dqlite_py.lib.config.settings import (
     TlsConfig,
 )
 from dqlite_py.lib.config.sources import flag_names
+from dqlite_py.lib.endpoint import Endpoint
 
 __all__ = [
     "DEFAULT_PEER_URLS",

@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from dqlite_py.errors import InvalidSetting
 from dqlite_py.lib.config import data_directory
-from dqlite_py.lib.config.endpoint import WILDCARD_HOSTS, Endpoint
 from dqlite_py.lib.config.etcd_flags import UNSUPPORTED_FLAGS, flags_set_by_gates, ignored_gate_warnings
 from dqlite_py.lib.config.inheritance import INHERITED_FLAG
 from dqlite_py.lib.config.settings import (
@@ -32,6 +31,7 @@ from dqlite_py.lib.config.settings import (
     with_flag_values,
 )
 from dqlite_py.lib.config.sources import SettingsFile, SettingSources
+from dqlite_py.lib.endpoint import WILDCARD_HOSTS, Endpoint
 from dqlite_py.lib.text_files import NotText, decode_text
 
 DEFAULT_PEER_URLS: Final = MemberConfig().listen_peer_urls

@@ -14,7 +14,7 @@ from ipaddress import ip_interface
 from typing import Any
 
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.lib.config.endpoint import ALL_SCHEMES, TCP_SCHEMES, UNIX_SCHEMES, Endpoint
+from dqlite_py.lib.endpoint import ALL_SCHEMES, TCP_SCHEMES, UNIX_SCHEMES, Endpoint
 
 SettingParser = Callable[[str, Any], Any]
 

@@ -16,9 +16,9 @@ from dqlite_py.errors import InvalidSetting
 from dqlite_py.lib.config import parsing
 from dqlite_py.lib.config.backup_settings import MAX_REVISION_BUMP, ResetConfig, RestoreConfig, SnapshotConfig
 from dqlite_py.lib.config.declaration import Setting, Topic, setting, switch_setting, text_setting
-from dqlite_py.lib.config.endpoint import TCP_SCHEMES, Endpoint
 from dqlite_py.lib.config.etcd_flags import parse_feature_gates
 from dqlite_py.lib.config.parsing import JwtConfig
+from dqlite_py.lib.endpoint import TCP_SCHEMES, Endpoint
 
 ELECTION_TIMEOUT_MAX_MS = 50_000  # etcd's upper bound
 ELECTION_TIMEOUT_MIN_HEARTBEATS = 5  # etcd's lower bound

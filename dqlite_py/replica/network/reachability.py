@@ -12,8 +12,8 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.catch_up import REPORT_LIFETIME_S, Cause
 from dqlite_py.replica.core.env import ReplicaEnv
-from dqlite_py.replica.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE
 from dqlite_py.replica.peers.transport import PeerTransport
+from dqlite_py.version import PREVIOUS_RELEASE, UPGRADE_ADVICE
 
 UNREACHABLE_GRACE_S: Final = 3.0
 """Shorter outages are normal during restarts and elections, and are not reported."""

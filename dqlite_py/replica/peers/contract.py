@@ -37,13 +37,6 @@ class VersionRange:
 SUPPORTED_VERSIONS = VersionRange(8, 8)
 """The versions of the peer protocol that this release supports, beginning with the previous release's highest."""
 
-PREVIOUS_RELEASE: Final = "0.7.0"
-"""The oldest release that can form a cluster with this one."""
-
-UPGRADE_ADVICE: Final = (
-    f"upgrade all members to {PREVIOUS_RELEASE} first, "
-    "or stop all members and upgrade them together (see docs/upgrading.md)"
-)
 
 RETRANSMISSION_S: Final = 0.19
 """A delay that suggests a lost packet: just below the minimum retransmission timeout of TCP on Linux."""

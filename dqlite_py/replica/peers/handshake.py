@@ -35,7 +35,7 @@ from urllib.parse import urlsplit
 
 from dqlite_py.errors import AuthenticationFailed, ClusterIdMismatch, DqliteError, PeerTooOld, to_wire
 from dqlite_py.lib.seams import Random, Stream
-from dqlite_py.replica.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE, PeerIdentity, PeerInfo
+from dqlite_py.replica.peers.contract import PeerIdentity, PeerInfo
 from dqlite_py.replica.peers.frames import (
     LENGTH_PREFIX_BYTES,
     FrameError,
@@ -44,6 +44,7 @@ from dqlite_py.replica.peers.frames import (
     encode_frame,
     read_frame_body,
 )
+from dqlite_py.version import PREVIOUS_RELEASE, UPGRADE_ADVICE
 
 HANDSHAKE_MAGIC = "dqlite-py peer"
 PEER_PROBE_MAGIC = "dqlite-py visit"  # starts the first frame of a non-member's probe

@@ -13,11 +13,10 @@ from itertools import chain
 from typing import Any, Final
 
 from dqlite_py.etcd.auth import strangers
-from dqlite_py.lib.config.endpoint import Endpoint
+from dqlite_py.lib.endpoint import Endpoint
 from dqlite_py.lib.system.escaping import printable
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.pb.webhook_pb2 import WebhookStatus
-from dqlite_py.replica.peers.contract import PREVIOUS_RELEASE, UPGRADE_ADVICE
 from dqlite_py.server.status import faults
 from dqlite_py.server.status.backup_settings import backup_setting_findings
 from dqlite_py.server.status.backups import backup_findings
@@ -45,6 +44,7 @@ from dqlite_py.server.status.formatting import (
 from dqlite_py.server.status.problem import Finding, Severity, by_severity, without_markup
 from dqlite_py.server.status.quotas import KEYSPACE_REMEDY, USAGE_WARNING_RATIO, quota_findings
 from dqlite_py.server.status.webhooks import webhook_findings
+from dqlite_py.version import PREVIOUS_RELEASE, UPGRADE_ADVICE
 
 
 @dataclass(frozen=True, slots=True)

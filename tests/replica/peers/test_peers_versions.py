@@ -14,15 +14,10 @@ from dqlite_py.cluster.initial_state import MemberWithoutData
 from dqlite_py.cluster.peer_probe import require_supported_release
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import PeerTooOld, StartRefused, to_wire
-from dqlite_py.replica.peers.contract import (
-    PREVIOUS_RELEASE,
-    SUPPORTED_VERSIONS,
-    UPGRADE_ADVICE,
-    PeerInfo,
-    VersionRange,
-)
+from dqlite_py.replica.peers.contract import SUPPORTED_VERSIONS, PeerInfo, VersionRange
 from dqlite_py.replica.peers.frames import LENGTH_PREFIX_BYTES, decode_frame_body, encode_frame, read_frame_body
 from dqlite_py.replica.peers.handshake import HANDSHAKE_MAGIC, ConnectionEpoch, Handshaker
+from dqlite_py.version import PREVIOUS_RELEASE, UPGRADE_ADVICE
 from tests.kit.simulation.loop import run_virtual
 from tests.kit.simulation.members import CLUSTER_ID, SimMember, address, heartbeat, running, until
 from tests.kit.simulation.network import SimNetwork, SimStream
