@@ -72,7 +72,7 @@ class PageChecksums:
         """
         self._page_size = page_size
         self.checksums: array[int] = array("I") if known is None else known
-        self._page_being_written = 0  # 0 if there is none
+        self._page_being_written = 0  # the first page of the running write, or 0
         self._unreliable: set[int] = set()  # invalidated pages that have not been written since
         self._unsynced: list[int] = []  # pages written since the file was last synced
         # Pages whose checksums changed since they were last stored.
@@ -116,12 +116,13 @@ class PageChecksums:
         page_size = self._page_size
 
         def summed_write(data: bytes, offset: int) -> None:
-            number, rest = divmod(offset, page_size)
-            if rest or len(data) != page_size:  # pragma: no cover - defensive
-                raise apsw.IOError(f"a write of {len(data)} bytes at offset {offset} is not a whole page")
-            self._page_being_written = number + 1
-            self.set_checksum(number + 1, page_checksum(number + 1, data))
-            self._unsynced.append(number + 1)
+            if offset % page_size or len(data) % page_size:  # pragma: no cover - defensive
+                raise apsw.IOError(f"a write of {len(data)} bytes at offset {offset} has a partial page")
+            number = self._page_being_written = offset // page_size + 1
+            for at in range(0, len(data), page_size):
+                self.set_checksum(number, page_checksum(number, memoryview(data)[at : at + page_size]))
+                self._unsynced.append(number)
+                number += 1
             try:
                 write(data, offset)
             except apsw.Error:

@@ -7,7 +7,7 @@ writes continue. It takes the same locks as SQLite's, so readers see no differen
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import merge
 from typing import Any, Final
@@ -23,6 +23,7 @@ from dqlite_py.vfs.wal_index import FILE_READ_LOCK, WalIndex
 # An fsync of any other file may have to wait for the unsynced data of this one. Seeks count as data.
 MAX_UNSYNCED_BYTES: Final = FLUSH_STEP_BYTES
 _SORT_CHUNK_FRAMES: Final = 8192
+_MAX_WRITE_BYTES: Final = 64 << 10  # SQLite's unix VFS cannot write 128 KiB at once
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,12 +85,13 @@ def _write_pages(wal: VirtualWal, places: list[int], file: apsw.VFSFile) -> None
 
     The checkpoint of a database that has shrunk needs some of that space, and then frees more.
     """
-    old_size_bytes, page_size, unsynced_bytes, last = file.xFileSize(), wal.page_size, 0, 0
+    old_size_bytes, page_size, unsynced_bytes, end = file.xFileSize(), wal.page_size, 0, 0
     try:
-        for place in places:
-            previous, last = last, wal.page_numbers[place]
-            file.xWrite(wal.read_page(place), (last - 1) * page_size)
-            unsynced_bytes += page_size + SEEK_BYTES * (last != previous + 1)
+        for run in _adjacent_frames(wal, places):
+            offset, data = (wal.page_numbers[run[0]] - 1) * page_size, b"".join(map(wal.read_page, run))
+            file.xWrite(data, offset)
+            unsynced_bytes += len(data) + SEEK_BYTES * (offset != end)
+            end = offset + len(data)
             if unsynced_bytes > MAX_UNSYNCED_BYTES:
                 unsynced_bytes = 0
                 file.xSync(apsw.SQLITE_SYNC_NORMAL)
@@ -97,6 +99,18 @@ def _write_pages(wal: VirtualWal, places: list[int], file: apsw.VFSFile) -> None
         if file.xFileSize() > old_size_bytes:
             file.xTruncate(old_size_bytes)
         raise
+
+
+def _adjacent_frames(wal: VirtualWal, places: list[int]) -> Iterator[list[int]]:
+    """Split frames, which are sorted by page, into those of adjacent pages that one write can store.
+
+    Every write hands the GIL to the event loop and takes it back, which delays both threads.
+    """
+    numbers, max_pages, start = wal.page_numbers, _MAX_WRITE_BYTES // wal.page_size, 0
+    for at in range(1, len(places) + 1):
+        if at == len(places) or at - start == max_pages or numbers[places[at]] != numbers[places[at - 1]] + 1:
+            yield places[start:at]
+            start = at
 
 
 def opener_retrying_on_disk_full(open_main_file: MainFileOpener | None, release: Callable[[], bool]) -> MainFileOpener:
