@@ -306,7 +306,7 @@ class Connection(_message.Message):
     """PRAGMA secure_delete is ON instead of FAST."""
     time_zone: _builtins.int
     """A checksum of the rules of the client's time zone. If it differs from the server's, a statement
-    fails if it uses the date modifier 'localtime' or 'utc'. With 0, those use the server's zone.
+    fails if it uses the date modifier 'localtime' or 'utc'. With 0, it needs a server with TZ set.
     """
     def __init__(
         self,
