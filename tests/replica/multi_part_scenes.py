@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dqlite_py.raft import Message
 from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
 from dqlite_py.replica.core.entries import TransactionPartEntry, decode
 from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster, SimReplica
@@ -67,9 +66,9 @@ def deafen_after_snapshot(cluster: SimCluster, member: SimReplica) -> None:
     """Drop all messages to the member after it has received the next snapshot."""
     taking = member.parts.snapshot_receiver.take_for_install
 
-    def take(message: Message) -> IncomingSnapshot:
+    def take(*arguments: object) -> IncomingSnapshot:
         block_inbound(cluster, member)
-        return taking(message)
+        return taking(*arguments)
 
     member.parts.snapshot_receiver.take_for_install = take  # type: ignore[method-assign]
 

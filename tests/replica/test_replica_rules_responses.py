@@ -6,12 +6,15 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from dqlite_py.errors import LeaderChanged
 from dqlite_py.etcd.kv import leases
 from dqlite_py.etcd.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Message, MessageKind
 from tests.kit.simulation.cluster import SimCluster, SimReplica
+from tests.kit.simulation.loop import SimWorker
 from tests.kit.simulation.scenarios import (
     assert_identical,
     block_inbound,
@@ -207,7 +210,11 @@ def test_a_follower_reads_its_own_forwarded_write_even_serializably(tmp_path: Pa
     run_scenario(tmp_path, scene)
 
 
-def test_a_follower_that_cannot_apply_reports_committed_writes_after_the_timeout(tmp_path: Path) -> None:
+def test_a_follower_that_cannot_apply_reports_committed_writes_after_the_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SimWorker, "may_run_inline", False)  # an inline job would avoid the slow thread
+
     async def scene(cluster: SimCluster) -> None:
         leader, loop = leader_of(cluster), asyncio.get_running_loop()
         follower = others_than(cluster, leader)[0]

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import CorruptFile, DamagedPage, DiskFailed
-from dqlite_py.raft import Message
 from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
 from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.disk import failing_sync
@@ -35,12 +34,12 @@ def test_damage_found_while_a_snapshot_is_installed_stops_the_member(tmp_path: P
         await behind.start()
         take = behind.parts.snapshot_receiver.take_for_install
 
-        def damage_and_take(message: Message) -> IncomingSnapshot:
+        def damage_and_take(*arguments: object) -> IncomingSnapshot:
             path = f"{behind.path}/db/2/etcd.sqlite"
             page_size = cluster.limits.page_size
             for offset in range(page_size, len(behind.disk.read(path)), page_size):
                 behind.disk.flip(path, offset + 100)
-            return take(message)
+            return take(*arguments)
 
         behind.parts.snapshot_receiver.take_for_install = damage_and_take  # type: ignore[method-assign]
         error = await cluster.wait_for(lambda: behind.stopped_by, "the member to stop")

@@ -69,8 +69,8 @@ class RepairFreeMember(SimReplica):
                 self.healed_without_need = f"{self.name} takes a sound file for damaged: {error}"
             return found(error)
 
-        async def counted(message: Any) -> None:
-            await install(message)
+        async def counted(*arguments: Any) -> None:
+            await install(*arguments)
             self.installed += 1
 
         healer.try_repair = judged  # type: ignore[method-assign]

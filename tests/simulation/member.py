@@ -311,13 +311,14 @@ class SimServer(SqlReplica):
             cluster.guarded(lambda: cluster.consensus.on_sent(self.number, message, parts.raft))
             pass_on(message, soon=soon)
 
-        def apply(message: Message) -> None:
-            cluster.guarded(lambda: cluster.consensus.on_apply(self.number, message.entries))
-            cluster.guarded(lambda: cluster.stamps.on_apply(message.entries))
-            submit(message)
+        def apply(committed: Any) -> None:
+            entries = getattr(committed, "entries", committed)  # the previous release passes a message
+            cluster.guarded(lambda: cluster.consensus.on_apply(self.number, entries))
+            cluster.guarded(lambda: cluster.stamps.on_apply(entries))
+            submit(committed)
 
-        async def installed(message: Message) -> None:
-            await install(message)
+        async def installed(*arguments: Any) -> None:
+            await install(*arguments)
             cluster.coverage.hit("snapshots installed")
 
         replace_file = parts.repairer._replace
@@ -387,6 +388,8 @@ class SimServer(SqlReplica):
 
         handler.on_message = on_message
 
+    _showing_again_life: int | None = None
+
     def _show(self, revision: int) -> None:
         """Pass the revisions that have become visible on this member to the shared history."""
         if revision <= self._shown:
@@ -398,7 +401,9 @@ class SimServer(SqlReplica):
             rows = self.replica.read_inline(lambda session: rows_between(session, first, revision))
         except (NoLeader, ReadInterrupted, TooManyRequests):
             # A rollback is using the connection, or this was called from inside a query.
-            asyncio.get_running_loop().call_later(_SHOW_AGAIN_S, self._show_again, self.lives)
+            if self._showing_again_life != self.lives:  # one timer covers all revisions
+                self._showing_again_life = self.lives
+                asyncio.get_running_loop().call_later(_SHOW_AGAIN_S, self._show_again, self.lives)
             return
         self._shown = revision
         now_s = asyncio.get_running_loop().time()
@@ -407,6 +412,7 @@ class SimServer(SqlReplica):
     def _show_again(self, life: int) -> None:
         if not self.up or self.lives != life:
             return
+        self._showing_again_life = None
         with suppress(DiskFailed):  # the same error also stops the replica (seed 8013)
             self._show(self.machine.revision)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
-from dqlite_py.raft import Message, Role
+from dqlite_py.raft import Entry, Message, Role
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.witness import WitnessLogLimits
 from tests.kit.simulation.disk import PowerCut
@@ -41,9 +41,9 @@ class CheckedWitness(SimWitness):
             cluster.guarded(lambda: cluster.consensus.on_sent(self.number, message, witness.raft))
             pass_on(message, soon=soon)
 
-        def apply(message: Message) -> None:
-            cluster.guarded(lambda: cluster.consensus.on_apply(self.number, message.entries))
-            submit(message)
+        def apply(entries: Sequence[Entry]) -> None:
+            cluster.guarded(lambda: cluster.consensus.on_apply(self.number, entries))
+            submit(entries)
 
         witness.react_to_role_change = checked  # type: ignore[method-assign]
         witness.submit = apply  # type: ignore[method-assign]

@@ -297,6 +297,14 @@ class SimWorker:
         assert self.is_idle, "an inline job overtakes a queued one"
         return job()
 
+    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
+        """The previous release's way to run a short job."""
+        if not self.may_run_inline:
+            return self.run(job)
+        future = self._queue(job)
+        self._run_first()
+        return future
+
     def _queue(self, job: Callable[[], T]) -> asyncio.Future[T]:
         if self._closed or self._owner.stopped:
             raise ServerStopped

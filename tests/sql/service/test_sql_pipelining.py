@@ -16,7 +16,6 @@ import pytest
 
 from dqlite_py.errors import DqliteError, OutcomeUnknown
 from dqlite_py.replica.consensus.driver import RaftDriver
-from dqlite_py.replica.consensus.log_dispatcher import LogWriteDispatcher
 from dqlite_py.replica.sqlite.statement_errors import SQLITE_ABORT_ROLLBACK
 from dqlite_py.sql.service import early_reads
 from dqlite_py.sql.service.transactions import REPLAY_PRIORITY_S
@@ -223,10 +222,10 @@ def test_queued_transactions_share_barriers_and_pipelined_ones_share_log_writes(
         cluster.network.latency_s = lambda *_: 0.0001
         await asyncio.sleep(REPLAY_PRIORITY_S)
         count_calls(RaftDriver, "begin_read_round")
-        count_calls(LogWriteDispatcher, "write")
+        count_calls(RaftDriver, "_submit")
         await asyncio.gather(*(increment(leader, key, rounds, is_pipelined=is_pipelined) for key in range(clients)))
         assert calls["begin_read_round"] <= clients * rounds / 2
-        assert (calls["write"] / 3 <= clients * rounds / 2) == is_pipelined  # on each member
+        assert (calls["_submit"] / 3 <= clients * rounds / 2) == is_pipelined  # on each member
         await assert_identical(cluster)
 
     play_sql(tmp_path, scene)
