@@ -137,6 +137,9 @@ class LateResultWorker:
 
     may_run_inline = False
 
+    def run_inline_if_idle(self, job: Callable[[], Any]) -> asyncio.Future[Any]:
+        return self.run(job)  # for the previous release
+
     def expedite(self) -> None:
         self._worker.expedite()
 
