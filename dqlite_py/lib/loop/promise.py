@@ -145,7 +145,7 @@ class Promise(Generic[T]):
         if callback is not None:
             callback(self)
 
-    def succeed_or_fail_if_pending(self, error: Exception | None) -> None:
+    def succeed_or_fail_if_pending(self, error: BaseException | None) -> None:
         """Fail the promise with ``error``, or give it the result None if ``error`` is None.
 
         Does nothing if it is done.

@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dqlite_py.errors import DataDiverged, DiskFull, ServerStopped
+from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.lib.loop.shield import shielded
 from dqlite_py.raft import (
     AcknowledgedEntriesLost,
@@ -337,6 +338,8 @@ class RaftDriver:
                 self._barrier.on_read_confirmed(read.context, read.index)
         if self._appends and not self._writing:
             self._write()
+            if raft.role is _LEADER and not self._writing:  # an inline write may have committed them
+                self._applier.apply_own_proposals(raft.term, log.committed)
         if (role := (raft.role, raft.term, raft.leader_id)) != self._reported_role:
             self._reported_role = role
             self._leadership.react_to_role_change()
@@ -376,7 +379,9 @@ class RaftDriver:
         """Report to the Raft core that the applier has finished these entries."""
         raft, log = self.raft, self.raft.log
         raft.report_applied(entries)
-        if log.applying < log.committed or log.last >= log.offset_in_progress:
+        # A membership change may have caused messages, an entry or another role.
+        is_changed = raft.messages or log.last >= log.offset_in_progress or not raft.leader_id
+        if is_changed or log.applying < log.committed or raft.has_unsent_commit:
             self.schedule_outputs()
 
     def _announce_commit(self) -> None:
@@ -573,8 +578,7 @@ class RaftDriver:
             self._acknowledge([write])
 
     async def _store(self, batch: AppendBatch) -> None:
-        result = await retry_while_disk_full(lambda: self._worker.run(partial(self.storage.write, [batch])))
-        self.storage.publish(result)
+        await retry_while_disk_full(partial(self._run_and_publish, partial(self.storage.write, [batch])))
 
     async def wait_durable(self, index: int, *, waits_for_space: bool = True) -> None:
         """Wait until the local log is durable up to ``index``, which must be committed.
@@ -606,19 +610,30 @@ class RaftDriver:
         if self.durable_commit >= index:
             return
         await self.wait_durable(index, waits_for_space=False)
-        future = self._worker.run(lambda: self.storage.store_commit_index(index))
-        future.add_done_callback(partial(self._commit_stored, index))
-        await shielded(future)  # the write must be published even if the caller is cancelled
+        await self._run_and_publish(partial(self.storage.store_commit_index, index), index)
 
-    def _commit_stored(self, index: int, done: asyncio.Future[LogWriteResult]) -> None:
-        # The error is retrieved even after a stop, or asyncio logs it.
-        if done.cancelled() or isinstance(done.exception(), DiskFull) or self._stopped:
-            return
-        try:
-            self.storage.publish(done.result())
-            self._on_commit_durable(index)
-        except Exception as failure:
-            self._fail(failure)
+    async def _run_and_publish(self, job: Callable[[], LogWriteResult], commit: int = 0) -> None:
+        """Run a write that stores at least the index ``commit``, and publish it even if the caller is cancelled.
+
+        It is published as the worker reports it, like an append. A future's callback would run later,
+        and could replace a newer term or vote with an older one.
+        """
+        published: Promise[None] = Promise()
+
+        def done(result: LogWriteResult | None, error: BaseException | None) -> None:
+            try:
+                if result is not None and not self._stopped:
+                    self.storage.publish(result)
+                    if commit:
+                        self._on_commit_durable(commit)
+            except Exception as failure:  # pragma: no cover - unexpected error
+                error = failure
+            if not (error is None or isinstance(error, DiskFull) or self._stopped):
+                self._fail(error)
+            published.succeed_or_fail_if_pending(error)
+
+        self._worker.start(job, done)
+        await published
 
 
 def data_divergence_error(member_id: int, error: AcknowledgedEntriesLost | CommittedEntryConflict) -> DataDiverged:
