@@ -38,6 +38,7 @@ def test_the_entry_of_a_put_is_about_as_large_as_its_data(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("cut", range(1, 12, 2))
+@pytest.mark.usefixtures("one_page_per_write")
 def test_a_torn_checkpoint_preserves_the_base_pages_of_deltas(tmp_path: Path, cut: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

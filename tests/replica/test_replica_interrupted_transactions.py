@@ -67,9 +67,8 @@ def test_a_commit_group_that_raft_refuses_fails_with_all_writes_behind_it(
         monkeypatch.setattr(leader.driver, "propose", lambda *_: None)
         with monkeypatch.context() as patch:
             if error is StatementAbandoned:  # the watchdog fails the writer thread's job
-                abandoned = asyncio.get_running_loop().create_future()
-                asyncio.get_running_loop().call_soon(abandoned.set_exception, abandoned_statement_error(0))
-                patch.setattr(transaction.writer_thread, "run", lambda _job: abandoned)
+                soon, abandoned = asyncio.get_running_loop().call_soon, abandoned_statement_error(0)
+                patch.setattr(transaction.writer_thread, "start", lambda _job, done: soon(done, None, abandoned))
             empty_commit = transaction.commit(statement("SELECT 1"))
         outcomes = await asyncio.gather(commit, empty_commit, third, queued_write, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [NotLeader, error, NotLeader, NotLeader]

@@ -243,6 +243,7 @@ def test_the_log_starts_with_the_members_and_databases_of_that_index(tmp_path: P
 
 
 @pytest.mark.ci
+@pytest.mark.usefixtures("one_page_per_write")
 def test_a_power_cut_at_any_operation_of_a_checkpoint_loses_nothing(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

@@ -55,6 +55,7 @@ def test_a_lagging_member_gets_a_snapshot_and_then_the_log(tmp_path: Path) -> No
         await behind.start()
         await caught_up(cluster, behind)
         assert leader.snapshots.sent_count == behind.snapshots_received == 1
+        assert list(behind.parts.counters.snapshots_received) == [leader.replica.member_id]
         assert behind.kv.revision == revision  # derived state is rebuilt from the new tables
         assert behind.generation == 2
         assert behind.disk.exists(f"{behind.path}/db/2")

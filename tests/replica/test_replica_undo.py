@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import DiskFailed, NoIntactCopy
-from tests.kit.simulation.cluster import SMALL_LIMITS, SimCluster
+from tests.kit.simulation.cluster import SimCluster
 from tests.kit.simulation.scenarios import LoseAllUnsynced, assert_identical, get, leader_of, put_many, run_scenario
 from tests.replica.delta_scenes import PATIENT, cut_power, deltas_in
 from tests.replica.repair_scenes import damage
@@ -52,12 +52,8 @@ def test_restored_pages_keep_their_checksums_after_a_second_power_cut(tmp_path: 
 
 
 @pytest.mark.parametrize("cut", range(1, 12, 3))
-def test_cancelling_while_the_base_is_written_keeps_the_next_undo_file_valid(
-    tmp_path: Path, cut: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # With one write for each page, the power can fail between any two.
-    monkeypatch.setattr("dqlite_py.replica.sqlite.checkpoint._MAX_WRITE_BYTES", SMALL_LIMITS.page_size)
-
+@pytest.mark.usefixtures("one_page_per_write")
+def test_cancelling_while_the_base_is_written_keeps_the_next_undo_file_valid(tmp_path: Path, cut: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put_many(leader, "a", 20)

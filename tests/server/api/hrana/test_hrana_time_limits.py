@@ -35,7 +35,7 @@ def executed(monkeypatch):
             texts.append(SLOW)
             end_s = time.thread_time() + 0.6 * LIMIT_S
             while time.thread_time() < end_s:
-                pass
+                runner._should_stop()  # as SQLite does; otherwise the time that it waits for a CPU would count too
 
     monkeypatch.setattr(StatementRunner, "run", recording_run)
     monkeypatch.setattr(StatementRunner, "_count", slow_count)
