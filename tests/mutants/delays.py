@@ -117,7 +117,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="slow-disk-forgotten",
-        within="write.job",
+        within="LogWriteDispatcher._timed_write",
         old="self._clock.now_s() - began_s - self._mean_s",
         new="min(0.0, self._clock.now_s() - began_s - self._mean_s)",
         slip="a disk that was fast is assumed to stay fast",

@@ -228,7 +228,7 @@ MUTANTS: Final = (
     Mutant(
         name="unstable-entries-handed-to-application",
         within="RaftLog.max_appliable",
-        old="allow_unstable or self.committed < self.offset",
+        old="self.committed < self.offset",
         new="True",
         slip="a quorum has them, so they may be applied",
         breaks="entries are durable here before they are applied (asynchronous storage)",

@@ -265,7 +265,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="jobs-continue-after-a-disk-error",
-        within="FailStopWorker._run",
+        within="FailStopWorker.run_inline",
         old="self._failure = error",
         new="",
         slip="the caller of the failed job stops the replica",

@@ -73,9 +73,9 @@ async def installing(cluster: SimCluster, install_s: float) -> SimReplica:
     await behind.start()
     install = behind.parts.installer._install
 
-    async def slowly(message: object) -> None:
+    async def slowly(*arguments: object) -> None:
         await asyncio.sleep(install_s)
-        await install(message)  # type: ignore[arg-type]
+        await install(*arguments)  # type: ignore[arg-type]
 
     behind.parts.installer._install = slowly  # type: ignore[method-assign]
     await cluster.wait_for(lambda: behind.sink.is_installing, "a snapshot")
