@@ -1,5 +1,7 @@
 """Fixtures for the tests of replication."""
 
+from __future__ import annotations
+
 import pytest
 
 from tests.kit.simulation.cluster import SMALL_LIMITS
