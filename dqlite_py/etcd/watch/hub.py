@@ -125,13 +125,26 @@ class WatchHub:
         """Deliver the events up to the newly committed ``revision``, or wake the task that does.
 
         Call it on the event loop, when the state machine has adopted the revision. It never raises
-        the error of a read.
+        the error of a read. Several revisions are delivered at once, so that their events share the
+        writes of their responses. A single one follows its response, whose client is waiting.
         """
+        if revision == self.delivered_revision + 1 and self._is_idle and self._index.watcher_count:
+            asyncio.get_running_loop().call_soon(self._deliver_after_responses)
+        else:
+            self._deliver(revision)
+
+    def _deliver_after_responses(self) -> None:
+        if self.delivered_revision < self.machine.revision:
+            self._deliver(self.machine.revision)
+
+    def _deliver(self, revision: int) -> None:
         if self._is_idle:
             if not self._index.watcher_count:
                 self.delivered_revision = revision
             elif self._authorized.is_set() and self.events_total < self._max_direct_total:
                 self._dispatch_directly(self.delivered_revision + 1, revision)
+            if self._progress_requests:
+                self._send_requested_progress()
             if self.delivered_revision == revision:
                 return
         self._is_idle = False

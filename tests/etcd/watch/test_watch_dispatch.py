@@ -23,6 +23,22 @@ def commit_in_one_entry(world: WatchHarness, key: bytes, revisions: int) -> rang
     return range(first, store.revision + 1)
 
 
+def test_a_single_revision_is_delivered_after_its_response_and_before_a_requested_progress() -> None:
+    async def scenario(world: WatchHarness) -> None:
+        client, delivered = world.client(), []
+        client.create(b"k")
+        await client.received(1)
+        asyncio.get_running_loop().call_soon(lambda: delivered.append(world.hub.delivered_revision))  # the response
+        revision = world.store.commit((b"k", b""))
+        (stream,) = world.hub._streams
+        world.hub.request_progress(stream)
+        _, event, progress = await client.received(3)
+        assert delivered == [revision - 1]
+        assert (len(event.events), len(progress.events), progress.header.revision) == (1, 0, revision)
+
+    watching(scenario)
+
+
 def test_a_long_run_of_entries_yields_to_the_event_loop() -> None:
     async def scenario(world: WatchHarness) -> None:
         client = world.client()
@@ -31,7 +47,7 @@ def test_a_long_run_of_entries_yields_to_the_event_loop() -> None:
         revisions = [world.store.commit((b"k", b"")) for _ in range(2 * MAX_DIRECT_EVENTS)]
         assert world.hub.events_total == MAX_DIRECT_EVENTS
         await world.quiet()
-        revisions.append(world.store.commit((b"k", b"")))
+        revisions += [world.store.commit((b"k", b"")) for _ in range(2)]
         assert world.hub.delivered_revision == world.store.revision
         await world.quiet()
         assert [revision for revision, _, _ in client.events()] == revisions
