@@ -360,7 +360,7 @@ class InterleavedWorker(SimWorker):
 
     def _report(self, future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
         self._pending_jobs -= 1
-        _settle(future, result, error)
+        self._complete(future, result, error)
 
     def format_stack(self) -> str:
         """Return the stack of the job that has begun."""
@@ -372,12 +372,3 @@ def _outcome_of(job: Callable[[], object]) -> tuple[object, BaseException | None
         return job(), None
     except BaseException as error:  # passed to the waiter, as a real worker does
         return None, error
-
-
-def _settle(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
-    if future.done():
-        return
-    if error is None:
-        future.set_result(result)
-    else:
-        future.set_exception(error)

@@ -273,6 +273,7 @@ class SimWorker:
         self._name = name
         self._rng = rng
         self._jobs: deque[tuple[asyncio.Future[Any], Callable[[], Any]]] = deque()
+        self._callbacks: dict[asyncio.Future[Any], JobCallback[Any]] = {}
         self._closed = False
 
     def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
@@ -286,7 +287,18 @@ class SimWorker:
         return not self._jobs
 
     def start(self, job: Callable[[], T], done: JobCallback[T]) -> None:
-        call_when_done(self.run(job), done)
+        self._callbacks[self.run(job)] = done
+
+    def _complete(self, future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
+        """Report the end of a job. As on a real worker, a callback of ``start`` overtakes those of futures."""
+        if (done := self._callbacks.pop(future, None)) is not None:
+            done(result, error)
+        elif future.done():
+            return
+        elif error is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(result)
 
     @property
     def may_run_inline(self) -> bool:
@@ -336,13 +348,8 @@ class SimWorker:
         self._finish_first(result, error)
 
     def _finish_first(self, result: object, error: Exception | None) -> None:
-        future, _ = self._jobs[0]
-        # The job itself may have crashed the node.
-        if not self._owner.stopped and not future.done():
-            if error is not None:
-                future.set_exception(error)
-            else:
-                future.set_result(result)
-        self._jobs.popleft()
+        future, _ = self._jobs.popleft()
         if self._jobs:
             self._schedule()
+        if not self._owner.stopped:  # the job itself may have crashed the node
+            self._complete(future, result, error)
