@@ -24,7 +24,6 @@ FRAME_HEADER_BYTES = 24
 NO_LIMIT = 1 << 62
 BUDGET_CHECK_INTERVAL_FRAMES: Final = 64
 LOST_PAGE: Final = b""  # stands for a page that was pruned or could not be rebuilt from its delta
-_SCAN_CHUNK_FRAMES: Final = 8192
 _TWO_WORDS = struct.Struct(">II")
 _FRAME_HEADER = struct.Struct(">6I")
 _MAGIC_LITTLE_ENDIAN_SUMS = 0x377F0682
@@ -181,13 +180,10 @@ class VirtualWal:
         return latest
 
     def _find_latest(self, latest: dict[int, int], start: int, end: int) -> None:
-        """Record in ``latest`` the newest frame of each page among frames ``start`` to ``end - 1``.
-
-        The work is done in chunks, because each update of the dictionary holds the GIL.
-        """
-        for at in range(start, end, _SCAN_CHUNK_FRAMES):
-            frames = range(at, min(at + _SCAN_CHUNK_FRAMES, end))
-            latest.update(zip(self.page_numbers[frames.start : frames.stop], frames, strict=True))
+        """Record in ``latest`` the newest frame of each page among frames ``start`` to ``end - 1``."""
+        numbers = self.page_numbers
+        for frame in range(start, end):
+            latest[numbers[frame]] = frame
 
     def read_page(self, frame: int) -> bytes:
         """Return the page image in ``frame`` (from 0). Raises DiskFailed or DamagedPageError."""

@@ -34,6 +34,7 @@ from dqlite_py.replica.peers.handshake import Hello, describe_peer_error, is_pee
 # A reply to call id 0, which the dialer ignores. It shows the dialer that the link works while
 # its ping is stuck behind other data.
 _KEEPALIVE_FRAME = encode_frame([FrameKind.REPLY.value, 0, b""])
+_MESSAGE = FrameKind.MESSAGE.value
 _REPLY_OVERHEAD_BYTES = 32
 _ROUNDS_UNTIL_KEEPALIVE = 2  # normally each round has one ping and one pong
 _SILENT_ROUNDS_OF_LIVE_PEER = 2
@@ -117,16 +118,18 @@ class InboundConnection:
         self._peer_counters.bytes_received += LENGTH_PREFIX_BYTES + len(body)
         if not self._live:
             return  # the frame arrived before this connection was closed
-        match decode_frame_body(body):
-            case [FrameKind.MESSAGE, *_] as content:
-                self._deliver(decode_message(content))
+        content = decode_frame_body(body)
+        if content[0] == _MESSAGE:
+            self._deliver(decode_message(content))
+            return
+        match content:
             case [FrameKind.CALL, int(call_id), str(method), bytes(payload), float(left_s)] if not math.isnan(left_s):
                 self._serve_call(call_id, method, payload, left_s)
             case [FrameKind.CALL, int(call_id), str(method), bytes(payload)]:
                 self._serve_call(call_id, method, payload, math.inf)
             case [FrameKind.PING]:
                 self._put(encode_frame([FrameKind.PONG.value, float(self._clock.wall_s())]))
-            case content:
+            case _:
                 raise FrameError(f"unexpected frame: {str(content)[:80]}")
 
     def _deliver(self, message: Message) -> None:
