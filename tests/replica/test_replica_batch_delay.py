@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.write.write_queue import GroupCommitDelay
 from tests.kit.simulation.loop import run_virtual
@@ -39,6 +41,19 @@ def test_a_batch_waits_for_most_expected_commands_or_until_the_delay_ends() -> N
         assert pumped == [LIMITS.batch_delay_s]
         assert not gathering.should_wait(6, on_top=False)
         assert gathering.should_wait(6, on_top=False), "each batch has its own moment"
+
+    run_virtual(scene)
+
+
+@pytest.mark.parametrize(("taken_s", "delay_s"), [(0.001, 0.003), (0.005, 0.010), (3.0, 0.015)])
+def test_the_delay_grows_with_the_duration_of_the_previous_batch_up_to_a_limit(taken_s: float, delay_s: float) -> None:
+    async def scene() -> None:
+        pumped = []
+        gathering = GroupCommitDelay(LIMITS, lambda: pumped.append(asyncio.get_running_loop().time()))
+        gathering.record_commit(resolved=20, queued=0, taken_s=taken_s)
+        assert gathering.should_wait(5, on_top=False)
+        await asyncio.sleep(1.0)
+        assert pumped == [pytest.approx(delay_s)]
 
     run_virtual(scene)
 

@@ -23,10 +23,10 @@ class Promise(Generic[T]):
     not raise, and should only queue further work.
     """
 
-    __slots__ = ("_callback", "_done", "_retry", "_retry_errors", "_steps", "_value", "error", "flush_callbacks")
+    __slots__ = ("_callback", "_retry", "_retry_errors", "_steps", "_value", "error", "flush_callbacks", "is_done")
 
     def __init__(self) -> None:
-        self._done = False
+        self.is_done = False
         self._value: Any = None
         self.error: BaseException | None = None  # set by the producer, or raised by a ``then`` step
         self._steps: tuple[Callable[[Any], Any], ...] = ()
@@ -65,14 +65,14 @@ class Promise(Generic[T]):
         Only one callback is allowed.
         """
         assert self._callback is None
-        if self._done:
+        if self.is_done:
             callback(self)
         else:
             self._callback = callback
 
     def cancel(self) -> bool:
         """Fail the promise with CancelledError; return False if it was already done."""
-        if self._done:
+        if self.is_done:
             return False
         self.set_exception(asyncio.CancelledError())
         return True
@@ -87,7 +87,7 @@ class Promise(Generic[T]):
 
     def done(self) -> bool:
         """Return whether the promise has a result or an error."""
-        return self._done
+        return self.is_done
 
     def cancelled(self) -> bool:
         """Return whether the promise was cancelled."""
@@ -95,7 +95,7 @@ class Promise(Generic[T]):
 
     def exception(self) -> BaseException | None:
         """Return the error of a completed promise, or None if it succeeded."""
-        assert self._done
+        assert self.is_done
         return self.error
 
     def result(self) -> T:
@@ -103,7 +103,7 @@ class Promise(Generic[T]):
 
         Raises the promise's error, or the exception of such a function. The promise must be done.
         """
-        assert self._done
+        assert self.is_done
         if self.error is not None:
             raise self.error
         steps = self._steps
@@ -120,7 +120,7 @@ class Promise(Generic[T]):
 
     def __await__(self) -> Generator[Any, None, T]:
         """Wait for the result. Cancelling the waiting task cancels the promise."""
-        if not self._done:
+        if not self.is_done:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self.add_done_callback(lambda _: _wake(waiter))
             try:
@@ -138,8 +138,8 @@ class Promise(Generic[T]):
 
     def set_result(self, value: T) -> None:
         """Set the result and run the callback. The promise must not be done yet."""
-        assert not self._done
-        self._done = True
+        assert not self.is_done
+        self.is_done = True
         self._value = value
         callback, self._callback = self._callback, None
         if callback is not None:
@@ -150,14 +150,14 @@ class Promise(Generic[T]):
 
         Does nothing if it is done.
         """
-        if not self._done:
+        if not self.is_done:
             self.error = error
             nothing: Any = None
             self.set_result(nothing)
 
     def set_exception(self, error: BaseException) -> None:
         """Set the error and run the callback. The promise must not be done yet."""
-        assert not self._done
+        assert not self.is_done
         self.error = error
         nothing: Any = None
         self.set_result(nothing)

@@ -36,11 +36,12 @@ class ReplicaLimits:
     pipelined_commit_delay_s: float = 0.025  # for sharing a log entry with queued transactions
     min_pipelined_batch_commands: int = 80
     # A batch in this size range is also worth pipelining. Larger ones would use too much memory.
-    pipelined_batch_bytes_range: tuple[int, int] = (64 << 10, 512 << 10)
+    pipelined_batch_bytes_range: tuple[int, int] = (128 << 10, 512 << 10)
     max_inline_job_bytes: int = 256 << 10
     max_inline_log_write_bytes: int = 16 << 10
     max_inline_log_write_s: float = 0.002
-    batch_delay_s: float = 0.003
+    batch_delay_s: float = 0.003  # for further commands; longer if the previous batch took longer to commit
+    max_batch_delay_s: float = 0.015
     commit_notify_delay_s: float = 0.005
     apply_delay_s: float = 0.005
     max_entry_frames_bytes: int = 48 << 20

@@ -98,6 +98,7 @@ class SpeculativeBatch:
     requests: list[WriteRequest] = field(default_factory=list)  # resolved when the batch commits
     results: list[Any] = field(default_factory=list)
     on_commit: Callable[[SpeculativeBatch], None] = _ignore_commit  # resolves the requests
+    began_s: float = 0.0  # when its execution began
     is_resolved: bool = False
 
 

@@ -92,7 +92,7 @@ class WritePipeline:
         self._progress_s = 0.0  # when a long batch last advanced; infinite while it executes
         self._ledger = ledger
         self._budget = hosted.db.budget = write_budget_for(hosted, ledger, env.limits)
-        self._command_bytes = 0  # of the executing batch
+        self._command_bytes, self._began_s = 0, 0.0  # of the executing batch
         self._queue = self.queue = WriteQueue(env.limits, env.clock)
         self._steps = WriteQueue(env.limits, env.clock)
         self._step_next = True  # other commands have run since the last maintenance step
@@ -205,6 +205,7 @@ class WritePipeline:
         *,
         is_maintenance_step: bool = False,
         busy_deadline_s: float = math.inf,
+        left_s: float | None = None,
     ) -> Promise[Any]:
         """Queue a command, and return a promise that resolves once its result is committed.
 
@@ -213,13 +214,13 @@ class WritePipeline:
         that a client waits for at most one step.
 
         The promise fails with RequestTimeout if the command has not run by ``deadline_s``, and with
-        SQLITE_BUSY if it still waits for another writer at ``busy_deadline_s``. Raises
-        TooManyRequests if the queue is full, or NotLeader.
+        SQLITE_BUSY if it still waits for another writer at ``busy_deadline_s``. ``left_s`` replaces
+        the deadline of the current request. Raises TooManyRequests if the queue is full, or NotLeader.
         """
         if not self.term:
             raise NotLeader
         queue = self._steps if is_maintenance_step else self._queue
-        promise = queue.add(command, size_bytes, deadline_s, busy_deadline_s)
+        promise = queue.add(command, size_bytes, deadline_s, busy_deadline_s, left_s)
         if self._executing is None and not self._run_scheduled:
             if self._hosted.speculation or self._batch_delay.expected_commands > 1:
                 self._run_scheduled = True  # batch all commands of this event loop iteration
@@ -445,7 +446,7 @@ class WritePipeline:
     ) -> None:
         hosted, machine, max_entry_bytes = self._hosted, self._machine, self._limits.max_entry_frames_bytes
         in_parts, deltas = self._max_transaction_bytes > max_entry_bytes, self._limits.use_page_deltas
-        self._executing = batch_requests
+        self._executing, self._began_s = batch_requests, self._clock.now_s()
         hosted.batch_number += 1
 
         def job() -> ExecutedBatch:
@@ -678,7 +679,15 @@ class WritePipeline:
     ) -> SpeculativeBatch:
         """Record an executed batch as uncommitted, and return it. It has no log entry yet."""
         batch = SpeculativeBatch(
-            self.term, 0, outcome.position, metadata, number, batch_requests, outcome.results, self._on_committed
+            self.term,
+            0,
+            outcome.position,
+            metadata,
+            number,
+            batch_requests,
+            outcome.results,
+            self._on_committed,
+            self._began_s,
         )
         self._hosted.add_speculative_batch(batch)
         return batch
@@ -745,7 +754,7 @@ class WritePipeline:
         self._count_finished(hosted.batch_number - (self._executing is not None))
         for request, value in zip(requests, batch.results, strict=True):
             resolve_promise(request.promise, value)
-        self._batch_delay.record_commit(len(requests), len(self._queue.waiting))
+        self._batch_delay.record_commit(len(requests), len(self._queue.waiting), self._clock.now_s() - batch.began_s)
         if not self._opened:
             self._machine_opened()
         self.run_next_batch()

@@ -30,7 +30,7 @@ def resolve_promise(promise: Promise[Any], value: Any) -> None:
 
     Does nothing if the promise is already done.
     """
-    if promise.done():
+    if promise.is_done:
         return
     if isinstance(value, DqliteError):
         promise.set_exception(value)
@@ -60,11 +60,17 @@ class WriteQueue:
         self.size_bytes = 0
 
     def add(
-        self, command: Any, size_bytes: int, deadline_s: float | None = None, busy_deadline_s: float = math.inf
+        self,
+        command: Any,
+        size_bytes: int,
+        deadline_s: float | None = None,
+        busy_deadline_s: float = math.inf,
+        left_s: float | None = None,
     ) -> Promise[Any]:
         """Append a command and return the promise for its result. Raises TooManyRequests.
 
-        ``deadline_s`` defaults to the request timeout from now. The deadline of the current request applies too.
+        ``deadline_s`` defaults to the request timeout from now. The deadline of the current request applies too,
+        unless ``left_s`` replaces it.
         """
         limits = self._limits
         if len(self.waiting) >= limits.max_queue_commands or self.size_bytes + size_bytes > limits.max_queue_bytes:
@@ -73,9 +79,8 @@ class WriteQueue:
         now_s = self._clock.now_s()
         if deadline_s is None:
             deadline_s = now_s + self._timeout_s
-        self.waiting.append(
-            WriteRequest(command, size_bytes, promise, deadline_s, busy_deadline_s, now_s + time_left_s())
-        )
+        caller_deadline_s = now_s + (time_left_s() if left_s is None else left_s)
+        self.waiting.append(WriteRequest(command, size_bytes, promise, deadline_s, busy_deadline_s, caller_deadline_s))
         self.size_bytes += size_bytes
         return promise
 
@@ -115,7 +120,7 @@ class WriteQueue:
                 break
             request = waiting.popleft()
             self.size_bytes -= request.size_bytes
-            if request.promise.done():  # the caller was cancelled before the command ran
+            if request.promise.is_done:  # the caller was cancelled before the command ran
                 continue
             if request.caller_deadline_s < now_s:
                 # Not at once: the promise's callback must not re-enter the pipeline while it forms a batch.
@@ -140,6 +145,7 @@ class WriteQueue:
 
 
 _MIN_EXPECTED_COMMANDS = 8  # with fewer, delaying a batch does not pay off
+_DELAY_FACTOR = 2  # times the duration of the previous batch; with 1, half of its clients missed the next
 _ENOUGH_FRACTION = 0.9  # of the expected commands; a few are always late
 
 
@@ -152,7 +158,8 @@ class GroupCommitDelay:
     - An earlier batch is still uncommitted. The next one then starts only if it has many commands
       or large ones.
     - A batch has just committed, and its clients are likely to send again. A short delay collects
-      most of their commands. With only a few clients there is no such delay.
+      most of their commands. With only a few clients there is no such delay. On a busy or slow machine,
+      clients need longer and an entry costs more, so the delay grows with the time that the batch took.
 
     The number of commands to wait for is recomputed at each commit. It is the number just committed
     plus the number queued meanwhile. A drop in load therefore causes only one needless delay.
@@ -168,10 +175,11 @@ class GroupCommitDelay:
         self.expected_commands = 0  # 1 means that commands arrive one at a time
         self._timer: asyncio.TimerHandle | None = None
         self._has_elapsed = False
+        self._taken_s = 0.0  # by the last batch, from its execution to its commit
 
-    def record_commit(self, resolved: int, queued: int) -> None:
+    def record_commit(self, resolved: int, queued: int, taken_s: float = 0.0) -> None:
         """After a batch has committed, update the number of commands that the next batch should wait for."""
-        self.expected_commands = resolved + queued
+        self.expected_commands, self._taken_s = resolved + queued, taken_s
 
     def should_wait(self, commands: int, size_bytes: int = 0, *, on_top: bool) -> bool:
         """Return whether the queued write commands should wait for more before they are executed.
@@ -191,8 +199,10 @@ class GroupCommitDelay:
             enough = min(self.expected_commands * _ENOUGH_FRACTION, self._limits.min_pipelined_batch_commands)
             waits = commands < enough
             if waits and self._timer is None:
-                loop = asyncio.get_running_loop()
-                self._timer = loop.call_later(self._limits.batch_delay_s, self._end)
+                delay_s = max(
+                    self._limits.batch_delay_s, min(_DELAY_FACTOR * self._taken_s, self._limits.max_batch_delay_s)
+                )
+                self._timer = asyncio.get_running_loop().call_later(delay_s, self._end)
         if not waits:
             self._has_elapsed = False
             if self._timer is not None:
