@@ -306,6 +306,11 @@ class RawNode(RaftState):
         if self.log.matches_term(index, term):
             self.log.commit_to(index)
 
+    def record_commit_sent(self, member_id: int, index: int) -> None:
+        """Record that the application has told a follower of the commit of ``index``, so it needs no notice."""
+        if (progress := self.progress.get(member_id)) is not None:
+            progress.sent_commit = max(progress.sent_commit, index)
+
     def probe_log_start(self, member_id: int) -> None:
         """As leader, let a member that is about to get a snapshot compare its log with the start of this one.
 

@@ -375,6 +375,7 @@ class ReplicaPort(Protocol):
         - ``is_leader_bound``: it is valid only under the current leader and is never forwarded.
         - ``is_maintenance_step``: it is one step of a long job, such as a compaction, and gets its
           own log entry.
+        - ``has_small_result``: it is quick, and its result has at most one value, so it may share a call.
         - ``may_run_long``: it deletes any amount of data, so it may span log entries and take minutes.
         """
 

@@ -169,6 +169,7 @@ class KvCommand:
     size_bytes: int  # serialized size, counted against queue and batch limits
     is_leader_bound: bool  # depends on this member's clock and leadership, so it is never forwarded
     is_maintenance_step: bool  # a step of long background work, which should not delay client writes
+    has_small_result: bool  # at most one value, so forwarded commands can share a response
     compare_and_put: CompareAndPut | None  # set if the transaction qualifies for the fast path
 
     def __init__(
@@ -192,6 +193,7 @@ class KvCommand:
         self.size_bytes = size_bytes or request.ByteSize()
         self.is_leader_bound = kind in _LEADER_BOUND_KINDS
         self.is_maintenance_step = kind in _BACKGROUND_STEP_KINDS
+        self.has_small_result = update is not None or kind is KvCommandKind.PUT
         self.compare_and_put = update
 
     @property

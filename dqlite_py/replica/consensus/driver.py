@@ -100,6 +100,7 @@ class RaftDriver:
         self._writing = False
         self._is_installing = False  # the current write is the installation of a snapshot
         self.leader_commit = 0  # the commit index in the latest append, which may be beyond the local log
+        self._early_commit: tuple[int, int] | None = None  # a ``report_committed`` that overtook its entry
         self._tie_term = 0  # the last term in which this member won a tie between pre-candidates
         self.accepts_writes = True  # see ``Replica.finish_writes``
         self.is_starting = False  # the start may still fail, so a sole voter keeps its term
@@ -176,6 +177,9 @@ class RaftDriver:
             self.raft.step(message)
         except (AcknowledgedEntriesLost, CommittedEntryConflict) as error:
             self._fail(data_divergence_error(self._member_id, error))
+        if self._early_commit is not None:
+            early, self._early_commit = self._early_commit, None
+            self.report_committed(*early)
 
     def _is_storing_vote(self) -> bool:
         """Return whether an election waits for this disk. Supporting another one would only repeat the wait."""
@@ -280,6 +284,31 @@ class RaftDriver:
         """Queue the commit index for one follower that waits for it. The caller flushes the transport."""
         for message in self.raft.take_commit_notices((member_id,)):
             self._send(message)
+
+    def announce_commit_to(self, member_id: int, index: int) -> int:
+        """Return the term of a committed entry, which the caller passes to that member's ``report_committed``.
+
+        The member then needs no notice of its own. If the entry may not be revealed (see ``_send``), or
+        this member no longer knows the term, the result is 0 and the member gets a notice after all.
+        """
+        raft = self.raft
+        term = 0 if self._removals else raft.log.term_or_zero(index)
+        if term:
+            raft.record_commit_sent(member_id, index)
+        else:
+            self.send_commit_index(member_id)
+        return term
+
+    def report_committed(self, index: int, term: int) -> None:
+        """Commit up to an entry that another member knows to be committed, now or when the entry arrives.
+
+        Call ``process_outputs`` in the same iteration.
+        """
+        if index > self.raft.log.last:
+            self._early_commit = index, term
+        elif index > self.raft.log.committed:
+            self.raft.report_committed(index, term)
+            self._has_outputs = True
 
     def set_has_watchers(self, has_watchers: bool) -> None:
         """Set whether clients wait for the changes that this member applies; see ``ReplicaPort``."""

@@ -34,7 +34,7 @@ class VersionRange:
     highest: int
 
 
-SUPPORTED_VERSIONS = VersionRange(8, 8)
+SUPPORTED_VERSIONS = VersionRange(8, 9)
 """The versions of the peer protocol that this release supports, beginning with the previous release's highest."""
 
 

@@ -64,7 +64,7 @@ def encode_frame(content: list[Any]) -> bytes:
 def decode_frame_body(body: bytes) -> list[Any]:
     """Return the array in ``body``; raise FrameError unless it is one non-empty msgpack array."""
     try:
-        content = msgpack.unpackb(body, raw=False, use_list=True)
+        content = msgpack.unpackb(body)
     except (ValueError, msgpack.UnpackException) as error:
         raise FrameError(f"a frame is not msgpack: {error}") from error
     if type(content) is not list or not content:
@@ -167,38 +167,33 @@ def decode_message(content: list[Any]) -> Message:
     """Return the Raft message in a MESSAGE frame's array; raise FrameError if it is malformed."""
     if len(content) != _MESSAGE_FIELDS:
         raise FrameError(f"malformed Raft message with {len(content)} fields")
-    (*_, kind, to, from_, term, log_term, index, entries, commit, vote, snapshot, reject, reject_hint, context) = (
-        content
-    )
+    _, kind, to, from_, term, log_term, index, entries, commit, vote, snapshot, reject, reject_hint, context = content
     for number in (kind, to, from_, term, log_term, index, commit, vote, reject_hint):
         if type(number) is not int or number < 0:
             raise FrameError("a Raft message field is not a number")
     if kind not in _message_kinds or type(reject) is not bool or type(context) is not bytes:
         raise FrameError(f"malformed Raft message of kind {kind}")
+    entries = _decode_entries(entries) if entries != [] else ()
+    snapshot = None if snapshot is None else _decode_snapshot(snapshot)
+    # Matching thirteen keywords would take longer than all the rest.
     return Message(
-        kind=_message_kinds[kind],
-        to=to,
-        from_=from_,
-        term=term,
-        log_term=log_term,
-        index=index,
-        entries=_decode_entries(entries) if entries != [] else (),
-        commit=commit,
-        vote=vote,
-        snapshot=None if snapshot is None else _decode_snapshot(snapshot),
-        reject=reject,
-        reject_hint=reject_hint,
-        context=context,
-    )
+        _message_kinds[kind], to, from_, term, log_term, index, entries, commit, vote, snapshot,
+        reject, reject_hint, context,
+    )  # fmt: skip
 
 
 def encode_call_failure_frame(call_id: int, error: DqliteError) -> bytes:
     """Return the frame that reports a failed RPC to the calling member, which raises ``error``."""
+    return encode_frame([FrameKind.FAILURE.value, call_id, encode_error(error)])
+
+
+def encode_error(error: DqliteError) -> object:
+    """Return the value for ``decode_error``. If msgpack cannot encode a field, only the error's name is sent."""
     try:
-        return encode_frame([FrameKind.FAILURE.value, call_id, to_wire(error)])
+        _pack(data := to_wire(error))
     except (TypeError, OverflowError):
-        # If msgpack cannot encode a field of the error, send at least the error's name.
-        return encode_call_failure_frame(call_id, PeerFailed(detail=type(error).__name__))
+        return to_wire(PeerFailed(detail=type(error).__name__))
+    return data
 
 
 def decode_error(data: object) -> DqliteError:
@@ -218,7 +213,8 @@ def _decode_entries(flat: object) -> tuple[Entry, ...]:
     if type(flat) is not list or len(flat) % _ENTRY_FIELDS:
         raise FrameError("malformed entries in a Raft message")
     entries = []
-    for term, index, kind, data in zip(*[iter(flat)] * _ENTRY_FIELDS, strict=True):
+    for at in range(0, len(flat), _ENTRY_FIELDS):
+        term, index, kind, data = flat[at : at + _ENTRY_FIELDS]
         if type(term) is not int or type(index) is not int or type(data) is not bytes:
             raise FrameError("malformed entry in a Raft message")
         if kind not in _entry_kinds:

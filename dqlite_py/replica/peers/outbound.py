@@ -165,6 +165,7 @@ class OutboundPeer:
     ) -> None:
         self.member_id = member_id
         self.twin_urls: tuple[str, ...] = ()  # of the process that the peer preferred at the last handshake
+        self.protocol_version = 0  # of the established connection, if there is one
         self.wall_clock = PeerClockEstimate()
         self._listed_addresses = tuple(addresses)
         self._fallback_addresses: tuple[str, ...] = ()
@@ -367,6 +368,7 @@ class OutboundPeer:
             if result.twin_urls is not None:
                 raise ConnectionError("another server is connected to it as this member; one of the two is a clone")
             self._on_handshake(self.member_id, result.peer_info)
+            self.protocol_version = result.peer_info.protocol_version
         except BaseException:
             stream.close()
             raise
@@ -497,7 +499,7 @@ class OutboundPeer:
 
     # --- between connections ------------------------------------------------------------------
     def _drop_everything(self) -> None:
-        self._stream = None
+        self._stream, self.protocol_version = None, 0
         self._dialing = False
         dropped = self._queue.detach()
         self._counters.messages_dropped += dropped

@@ -63,6 +63,7 @@ class PeerTransport:
         self.identity = identity = replace(identity, is_running=True)  # ``advertise`` replaces it
         self._listen_addresses = [peer_url_to_address(address) for address in listen_addresses]
         self._incarnation = random.randbytes(INCARNATION_BYTES)
+        self.max_response_bytes = limits.max_frame_bytes
         self.counters = TransportCounters()  # since the process started
         handshaker = Handshaker(identity, secret, random, limits.max_handshake_frame_bytes)
         self._env = TransportEnv(network, clock, random, limits, handler, handshaker, self.counters, SendBatcher())
@@ -191,6 +192,11 @@ class PeerTransport:
     def connected_peers(self) -> frozenset[int]:
         """Return the ids of the peers to which the outbound connection is established."""
         return frozenset(member_id for member_id, peer in self._peers.items() if peer.connected)
+
+    def protocol_version(self, member_id: int) -> int:
+        """Return the version of the protocol in which a call to a member would be sent now, or 0 if that is unknown."""
+        peer = self._peers.get(member_id)
+        return 0 if peer is None else peer.protocol_version
 
     def twin_urls(self) -> list[str]:
         """Return the URLs of other processes with this member's id, in whose favour peers refuse this one."""

@@ -1,29 +1,38 @@
-"""Both ends of a write that a follower forwards to the leader.
+"""A follower's end of the writes that it forwards to the leader.
 
-Most writes of Kubernetes arrive at a follower, so neither end uses a task, a future or a timer per
-write. The response is the leader's applied index, followed by the encoded result.
+Most writes of Kubernetes arrive at a follower, so concurrent small writes share one call, whose
+response also tells the follower that their entry is committed. ``forwarded_writes`` has the leader's
+end and the formats.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import asyncio
+import math
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import msgpack
+
+from dqlite_py.errors import DqliteError
+from dqlite_py.lib.loop.deadlines import call_with_deadline, time_left_s
 from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import PrimaryStateMachine
 from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.peers.frames import decode_error
 from dqlite_py.replica.peers.transport import PeerTransport
+from dqlite_py.replica.write.forwarded_writes import INDEX_BYTES, WRITE_CALL, WRITES_CALL, WRITES_CALL_VERSION
 from dqlite_py.replica.write.write_queue import fail_promise
 
-FORWARD_WRITE_CALL: Final = "write"
-_INDEX_BYTES: Final = 8
+_MAX_GROUP_WRITES: Final = 32  # with a value of the default maximum size each, their results fit in one frame
+_MAX_GROUP_BYTES: Final = 64 << 10
 
 
 class _CommittedWrites(NamedTuple):
     deadline_s: float
-    results: dict[Promise[Any], Any]
+    results: list[tuple[Promise[Any], Any]]
 
 
 @dataclass(slots=True)
@@ -35,8 +44,19 @@ class _Window:
     size_bytes: int = 0
 
 
+@dataclass(slots=True)
+class _Group:
+    """The writes that share a call."""
+
+    window: _Window
+    timeout_s: float
+    size_bytes: int = 0
+    writes: list[Promise[Any]] = field(default_factory=list)
+    commands: list[tuple[bytes, float]] = field(default_factory=list)  # each with its caller's deadline
+
+
 class WriteForwarder:
-    """Sends a follower's writes to the leader, and encodes the leader's responses. Event loop only."""
+    """Sends a follower's writes to the leader. Event loop only."""
 
     def __init__(
         self, env: ReplicaEnv, driver: RaftDriver, transport: PeerTransport, machine: PrimaryStateMachine
@@ -47,13 +67,14 @@ class WriteForwarder:
         self._applied = env.applied
         self._clock = env.clock
         self._limits = env.limits
+        self._loop = asyncio.get_running_loop()
         self._window = _Window(0)
+        self._group: _Group | None = None  # it is not sent yet
+        self._timer: asyncio.Handle | None = None  # that sends it
         self._timeout_s = env.limits.request_timeout_s
         # Committed writes by the log index that must be applied first. ``release_overdue`` limits their age.
         self._unapplied: dict[int, _CommittedWrites] = {}
-        self._notified_indexes: dict[int, int] = {}  # by member, so that a batch causes one commit notice
 
-    # --- on a follower ----------------------------------------------------------------------
     def has_room(self, leader_id: int) -> bool:
         """Return whether the writes in flight to ``leader_id`` leave room for another.
 
@@ -64,7 +85,7 @@ class WriteForwarder:
             window.commands < limits.write_window_commands and window.size_bytes < limits.write_window_bytes
         )
 
-    def forward(self, leader_id: int, command: Any, timeout_s: float) -> Promise[Any]:
+    def forward(self, leader_id: int, command: Any, deadline_s: float) -> Promise[Any]:
         """Send ``command`` to the leader once, and return a promise of its result.
 
         The promise resolves when this member has applied the write, so that the client sees it even
@@ -73,63 +94,104 @@ class WriteForwarder:
         ``PeerTransport.start_call``. Cancelling the promise does not withdraw the write, but the leader
         drops it if it is still queued at the deadline of the current request.
         """
-        payload = self._machine.encode_command(command)
-        call = self._transport.start_call(leader_id, FORWARD_WRITE_CALL, payload, timeout_s)
-        write: Promise[Any] = Promise()
-        window = self._window
+        payload, window, group = self._machine.encode_command(command), self._window, self._group
+        now_s, may_share = self._clock.now_s(), command.has_small_result
+        timeout_s = max(0.0, deadline_s - now_s)
         if window.leader_id != leader_id:  # an unreachable former leader must not hold up the new one
             window = self._window = _Window(leader_id)
+        if group is not None and not (
+            may_share and group.window is window and abs(timeout_s - group.timeout_s) <= self._limits.tick_interval_s
+        ):
+            self._send_group()
+            group = None
+        if group is None:
+            group = self._group = _Group(window, timeout_s)
+        write: Promise[Any] = Promise()
+        group.writes.append(write)
+        group.commands.append((payload, now_s + time_left_s()))
+        group.size_bytes += len(payload)
         window.commands += 1
         window.size_bytes += len(payload)
-        call.add_done_callback(partial(self._on_response, window, len(payload), write))
+        is_full = len(group.writes) == _MAX_GROUP_WRITES or group.size_bytes >= _MAX_GROUP_BYTES
+        if is_full or not may_share or window.commands == 1:
+            self._send_group()
+        elif self._timer is None:
+            self._timer = self._loop.call_soon(self._send_group)  # after the other requests of this iteration
         return write
 
-    def _on_response(self, window: _Window, size_bytes: int, write: Promise[Any], call: Promise[bytes]) -> None:
-        window.commands -= 1
-        window.size_bytes -= size_bytes
+    def _send_group(self) -> None:
+        group, self._group = self._group, None
+        assert group is not None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        now_s, commands, group.commands = self._clock.now_s(), group.commands, []
+        if self._transport.protocol_version(group.window.leader_id) >= WRITES_CALL_VERSION:
+            payload = msgpack.packb([(data, deadline_s - now_s) for data, deadline_s in commands])
+            self._call(group, WRITES_CALL, payload, math.inf)
+        else:
+            for write, (data, deadline_s) in zip(group.writes, commands, strict=True):
+                self._call(
+                    _Group(group.window, group.timeout_s, len(data), [write]), WRITE_CALL, data, deadline_s - now_s
+                )
+        self._transport.flush()
+
+    def _call(self, group: _Group, method: str, payload: bytes, left_s: float) -> None:
+        """Start the call for ``group``. ``left_s`` replaces the deadline of whichever request is being served."""
+        loop, start = self._loop, self._transport.start_call
+        try:
+            call = call_with_deadline(
+                loop, loop.time() + left_s, start, group.window.leader_id, method, payload, group.timeout_s
+            )
+        except DqliteError as error:
+            call = Promise()
+            call.set_exception(error)
+        call.add_done_callback(partial(self._on_response, group, method))
+
+    def _on_response(self, group: _Group, method: str, call: Promise[bytes]) -> None:
+        group.window.commands -= len(group.writes)
+        group.window.size_bytes -= group.size_bytes
+        results, decode = [], self._machine.decode_result
         try:
             response = call.result()
-            result = self._machine.decode_result(response[_INDEX_BYTES:])
-        except Exception as error:  # the writer receives it
-            fail_promise(write, error)
+            if method == WRITES_CALL:
+                index, term, outcomes = msgpack.unpackb(response)
+            else:
+                index, term, outcomes = int.from_bytes(response[:INDEX_BYTES], "big"), 0, [response[INDEX_BYTES:]]
+            for write, outcome in zip(group.writes, outcomes, strict=True):
+                if type(outcome) is bytes:
+                    results.append((write, decode(outcome)))
+                else:
+                    fail_promise(write, decode_error(outcome))
+        except Exception as error:  # the writers receive it
+            for write in group.writes:
+                fail_promise(write, error)
             return
-        index = int.from_bytes(response[:_INDEX_BYTES], "big")
-        if index <= self._applied.index:
-            if not write.done():
-                write.set_result(result)
-        elif index in self._unapplied:
-            self._unapplied[index].results[write] = result
-        else:
-            self._unapplied[index] = _CommittedWrites(self._clock.now_s() + self._timeout_s, {write: result})
+        if term:
+            self._driver.report_committed(index, term)
+        if index in self._unapplied:
+            self._unapplied[index].results.extend(results)
+        elif results:
+            self._unapplied[index] = _CommittedWrites(self._clock.now_s() + self._timeout_s, results)
             self._applied.call_when_applied(index, partial(self._release, index))
 
     def _release(self, index: int) -> None:
         writes = self._unapplied.pop(index, None)
         if writes is not None:
-            for write, result in writes.results.items():
-                if not write.done():
+            for write, result in writes.results:
+                if not write.is_done:
                     write.set_result(result)
 
     def release_overdue(self) -> None:
         """Resolve the committed writes that have waited too long to be applied. Call this every tick."""
-        now_s = self._clock.now_s()
-        for index in [index for index, writes in self._unapplied.items() if writes.deadline_s < now_s]:
-            self._release(index)
+        if self._unapplied:
+            now_s = self._clock.now_s()
+            for index in [index for index, writes in self._unapplied.items() if writes.deadline_s < now_s]:
+                self._release(index)
 
     def release_all(self) -> None:
-        """Resolve all committed writes that wait to be applied, because the replica is stopping."""
+        """Resolve the committed writes that wait to be applied, and fail unsent ones, because the replica stops."""
+        if self._group is not None:
+            self._send_group()  # the transport has stopped, and refuses it
         for index in list(self._unapplied):
             self._release(index)
-
-    # --- on the leader ----------------------------------------------------------------------
-    def respond_when_committed(self, member_id: int, write: Promise[Any]) -> Promise[bytes]:
-        """Turn the promise of a write that a member has forwarded into a promise of the call's response."""
-        write.flush_callbacks = self._transport.flush
-        return write.then(partial(self._encode_response, member_id))
-
-    def _encode_response(self, member_id: int, result: Any) -> bytes:
-        index = self._applied.index
-        if self._notified_indexes.get(member_id) != index:
-            self._notified_indexes[member_id] = index
-            self._driver.send_commit_index(member_id)  # that member waits until it has applied the entry
-        return index.to_bytes(_INDEX_BYTES, "big") + self._machine.encode_result(result)

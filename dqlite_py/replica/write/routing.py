@@ -31,7 +31,8 @@ from dqlite_py.replica.core.read_index import ReadBarrier
 from dqlite_py.replica.peers.contract import PeerCallResult
 from dqlite_py.replica.peers.transport import PeerTransport
 from dqlite_py.replica.write.backlog import RETRYABLE_ERRORS, WriteBacklog
-from dqlite_py.replica.write.forwarding import FORWARD_WRITE_CALL, WriteForwarder
+from dqlite_py.replica.write.forwarded_writes import WRITE_CALL, WRITES_CALL, ForwardedWrites
+from dqlite_py.replica.write.forwarding import WriteForwarder
 from dqlite_py.replica.write.leadership import Leadership
 
 _NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # safe to retry
@@ -58,9 +59,9 @@ class LeaderRouter:
         self._raft = driver.raft
         self._leadership = leadership
         self.forwarder = WriteForwarder(env, driver, transport, machine)
+        self._forwarded = ForwardedWrites(env, driver, transport, machine, self._submit)
         self.backlog = WriteBacklog(env, self._has_room, self._send, leadership.next_leadership_change)
         self._transport = transport
-        self._machine = machine
         self._barrier = barrier
         self._clock = env.clock
         self._limits = env.limits
@@ -150,14 +151,19 @@ class LeaderRouter:
             return self._submit(command, command.size_bytes, deadline_s)
         if leader_id == 0:
             raise NoLeader
-        timeout_s = _LONG_WRITE_TIMEOUT_S if command.may_run_long else max(0.0, deadline_s - self._clock.now_s())
-        return self.forwarder.forward(leader_id, command, timeout_s)
+        if not command.has_small_result and command.may_run_long:
+            deadline_s = self._clock.now_s() + _LONG_WRITE_TIMEOUT_S
+        return self.forwarder.forward(leader_id, command, deadline_s)
 
-    def _submit(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Promise[Any]:
+    def _submit(
+        self, command: Any, size_bytes: int, deadline_s: float | None, left_s: float | None = None
+    ) -> Promise[Any]:
         pipeline = self._leadership.primary_pipeline
         if pipeline is None:
             raise NotLeader
-        return pipeline.submit(command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step)
+        return pipeline.submit(
+            command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step, left_s=left_s
+        )
 
     # --- calls ------------------------------------------------------------------------------
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
@@ -217,9 +223,10 @@ class LeaderRouter:
 
     def serve(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
         """Serve a call from another member. The transport awaits the returned value."""
-        if method == FORWARD_WRITE_CALL:
-            write = self._submit(self._machine.decode_command(payload), len(payload))
-            return self.forwarder.respond_when_committed(from_id, write)
+        if method == WRITES_CALL:
+            return self._forwarded.serve_writes(from_id, payload)
+        if method == WRITE_CALL:
+            return self._forwarded.serve_write(from_id, payload)
         handler = self._handlers.get(method)
         if handler is None:
             raise PeerFailed(detail=f"unknown call {method!r}")
