@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.errors import ConnectionLost, LeaseNotFound, PeerFailed, RequestTimeout
+from dqlite_py.errors import ConnectionLost, LeaseNotFound, PeerFailed, RequestTimeout, TooManyRequests
 from dqlite_py.lib.loop.deadlines import RequestDeadline
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import Message, MessageKind
@@ -84,6 +84,30 @@ def test_a_deletion_of_a_range_shares_no_call_and_keeps_its_place(tmp_path: Path
         deletion = follower.kv.delete_range(rpc.DeleteRangeRequest(key=b"k", range_end=b"l"))
         *_, deleted, _ = await asyncio.gather(*writes, deletion, start_put(follower, b"k2"))
         assert (deleted.deleted, len(methods), await get(follower, b"k2")) == (2, 4, b"new")
+
+    run_scenario(tmp_path, scene)
+
+
+@pytest.mark.parametrize("puts", [1, 40])
+def test_writes_whose_calls_are_refused_for_a_while_take_effect_once(tmp_path: Path, puts: int) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        follower, keys = follower_of(cluster), [b"k%d" % number for number in range(puts)]
+        cluster.network.latency_s = lambda *_: 0.1
+        writes, start_call = [start_put(follower, b"in flight")], follower.transport.start_call
+
+        def refuse(*_: object) -> None:
+            raise TooManyRequests
+
+        follower.transport.start_call = refuse
+        last = rpc.TxnRequest(success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"last"))])  # it shares no call
+        follower.parts.router.forwarder.has_room = lambda _leader_id: False  # so all wait in the backlog
+        writes += [*(start_put(follower, key) for key in keys), follower.kv.txn(last)]
+        del follower.parts.router.forwarder.has_room
+        finished = asyncio.gather(*writes)
+        await asyncio.sleep(0.25)
+        follower.transport.start_call = start_call
+        await asyncio.wait_for(finished, 5.0)
+        assert {await version_of(follower, key) for key in (*keys[-10:], b"last")} == {1}
 
     run_scenario(tmp_path, scene)
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from dqlite_py.errors import DqliteError
+from dqlite_py.errors import DqliteError, PeerUnreachable
 from dqlite_py.lib.loop.deadlines import call_with_deadline, time_left_s
 from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.replica.consensus.driver import RaftDriver
@@ -70,7 +70,6 @@ class WriteForwarder:
         self._loop = asyncio.get_running_loop()
         self._window = _Window(0)
         self._group: _Group | None = None  # it is not sent yet
-        self._timer: asyncio.Handle | None = None  # that sends it
         self._timeout_s = env.limits.request_timeout_s
         # Committed writes by the log index that must be applied first. ``release_overdue`` limits their age.
         self._unapplied: dict[int, _CommittedWrites] = {}
@@ -94,59 +93,59 @@ class WriteForwarder:
         ``PeerTransport.start_call``. Cancelling the promise does not withdraw the write, but the leader
         drops it if it is still queued at the deadline of the current request.
         """
-        payload, window, group = self._machine.encode_command(command), self._window, self._group
-        now_s, may_share = self._clock.now_s(), command.has_small_result
+        payload, window, now_s = self._machine.encode_command(command), self._window, self._clock.now_s()
         timeout_s = max(0.0, deadline_s - now_s)
+        left_s = min(timeout_s, time_left_s())
         if window.leader_id != leader_id:  # an unreachable former leader must not hold up the new one
             window = self._window = _Window(leader_id)
-        if group is not None and not (
-            may_share and group.window is window and abs(timeout_s - group.timeout_s) <= self._limits.tick_interval_s
-        ):
-            self._send_group()
-            group = None
-        if group is None:
-            group = self._group = _Group(window, timeout_s)
+        is_supported = self._transport.protocol_version(leader_id) >= WRITES_CALL_VERSION
         write: Promise[Any] = Promise()
-        group.writes.append(write)
-        group.commands.append((payload, now_s + time_left_s()))
-        group.size_bytes += len(payload)
+        if is_supported and window.commands and command.has_small_result and len(payload) < _MAX_GROUP_BYTES:
+            group = self._open_group(window, timeout_s)
+            group.writes.append(write)
+            group.commands.append((payload, now_s + left_s))
+            group.size_bytes += len(payload)
+        else:
+            self._send_group()  # it keeps its place
+            method, data = (WRITES_CALL, msgpack.packb([(payload, left_s)])) if is_supported else (WRITE_CALL, payload)
+            call = self._transport.start_call(leader_id, method, data, timeout_s)
+            call.add_done_callback(partial(self._on_response, _Group(window, timeout_s, len(payload), [write]), method))
+            self._transport.flush()
         window.commands += 1
         window.size_bytes += len(payload)
-        is_full = len(group.writes) == _MAX_GROUP_WRITES or group.size_bytes >= _MAX_GROUP_BYTES
-        if is_full or not may_share or window.commands == 1:
-            self._send_group()
-        elif self._timer is None:
-            self._timer = self._loop.call_soon(self._send_group)  # after the other requests of this iteration
         return write
 
-    def _send_group(self) -> None:
-        group, self._group = self._group, None
-        assert group is not None
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        now_s, commands, group.commands = self._clock.now_s(), group.commands, []
-        if self._transport.protocol_version(group.window.leader_id) >= WRITES_CALL_VERSION:
-            payload = msgpack.packb([(data, deadline_s - now_s) for data, deadline_s in commands])
-            self._call(group, WRITES_CALL, payload, math.inf)
+    def _open_group(self, window: _Window, timeout_s: float) -> _Group:
+        """Return the group for a further write. It is sent after the other requests of this iteration."""
+        group = self._group
+        if group is not None:
+            has_room = len(group.writes) < _MAX_GROUP_WRITES and group.size_bytes < _MAX_GROUP_BYTES
+            if has_room and group.window is window and abs(timeout_s - group.timeout_s) <= self._limits.tick_interval_s:
+                return group
+            self._send_group()
         else:
-            for write, (data, deadline_s) in zip(group.writes, commands, strict=True):
-                self._call(
-                    _Group(group.window, group.timeout_s, len(data), [write]), WRITE_CALL, data, deadline_s - now_s
-                )
-        self._transport.flush()
+            self._loop.call_soon(self._send_group)
+        self._group = _Group(window, timeout_s)
+        return self._group
 
-    def _call(self, group: _Group, method: str, payload: bytes, left_s: float) -> None:
-        """Start the call for ``group``. ``left_s`` replaces the deadline of whichever request is being served."""
-        loop, start = self._loop, self._transport.start_call
-        try:
-            call = call_with_deadline(
-                loop, loop.time() + left_s, start, group.window.leader_id, method, payload, group.timeout_s
-            )
-        except DqliteError as error:
-            call = Promise()
-            call.set_exception(error)
-        call.add_done_callback(partial(self._on_response, group, method))
+    def _send_group(self) -> None:
+        """Send the open group, if there is one. Its writes never fail during this call, which may serve another."""
+        group, self._group = self._group, None
+        if group is None:
+            return
+        leader_id, now_s, commands, group.commands = group.window.leader_id, self._clock.now_s(), group.commands, []
+        payload = msgpack.packb([(data, deadline_s - now_s) for data, deadline_s in commands])
+        call: Promise[bytes] = Promise()
+        if self._transport.protocol_version(leader_id) < WRITES_CALL_VERSION:  # the connection has just ended
+            self._loop.call_soon(call.set_exception, PeerUnreachable())
+        else:
+            try:  # without the deadline of whichever request is being served
+                arguments = leader_id, WRITES_CALL, payload, group.timeout_s
+                call = call_with_deadline(self._loop, math.inf, self._transport.start_call, *arguments)
+            except DqliteError as error:
+                self._loop.call_soon(call.set_exception, error)
+        call.add_done_callback(partial(self._on_response, group, WRITES_CALL))
+        self._transport.flush()
 
     def _on_response(self, group: _Group, method: str, call: Promise[bytes]) -> None:
         group.window.commands -= len(group.writes)
@@ -190,8 +189,6 @@ class WriteForwarder:
                 self._release(index)
 
     def release_all(self) -> None:
-        """Resolve the committed writes that wait to be applied, and fail unsent ones, because the replica stops."""
-        if self._group is not None:
-            self._send_group()  # the transport has stopped, and refuses it
+        """Resolve all committed writes that wait to be applied, because the replica is stopping."""
         for index in list(self._unapplied):
             self._release(index)
