@@ -1,4 +1,4 @@
-"""The CPU time that SQLite and protobuf alone need to list or hash all keys: a lower bound for the server.
+"""The CPU time that SQLite alone needs to list or hash all keys: a lower bound for the server.
 
 The keys are in the store's own schema, in a file that is in the OS page cache. SQLite reads the
 file directly, without page checksums, a Raft log or any Python code per page.
@@ -18,7 +18,6 @@ import apsw
 
 from bench.growth import KEYS_PER_TXN, VALUE_BYTES, key
 from dqlite_py.etcd.kv import bulk_encoding, store
-from dqlite_py.etcd.kv.range_encoding import encode_rows, join_rows
 
 ROUNDS: Final = 5
 BATCH_ROWS: Final = 512
@@ -44,14 +43,21 @@ _INSERT: Final = "INSERT INTO revisions VALUES(?, ?, ?, ?, ?, ?)"
 
 def list_in_batches(connection: apsw.Connection) -> Iterator[int]:
     """Read and encode all keys in key order; yield the number of keys in each batch."""
-    start, has_more = key(0), True
-    while has_more:
-        rows = store.select_range_columns(
-            connection, start, store.OPEN_RANGE_END, store.UNBOUNDED_ID, limit=BATCH_ROWS + 1, with_value=True
+    start = key(0)
+    while True:
+        batch = bulk_encoding.read_range_as_protobuf(
+            connection,
+            start,
+            store.OPEN_RANGE_END,
+            store.UNBOUNDED_ID,
+            limit=BATCH_ROWS,
+            max_bytes=bulk_encoding.MAX_KEY_VALUE_BYTES,
         )
-        batch = join_rows(encode_rows(rows), BATCH_ROWS, sys.maxsize)
+        assert batch is not None
+        if not batch.key_count:
+            return
         yield batch.key_count
-        start, has_more = batch.last_key + b"\0", batch.has_more
+        start = batch.last_key + b"\0"
 
 
 def hash_in_batches(connection: apsw.Connection) -> Iterator[int]:

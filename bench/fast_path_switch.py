@@ -66,6 +66,7 @@ PATCHES = {
     "merged-inserts": Patch(inserts, inserts.merge_inserts, iter),
     "point-reads": Patch(KvService, KvService.range, _unbatched_range),
     "compare-and-put": Patch(service, service.as_compare_and_put, _decline),
+    "bulk-range": Patch(bulk_encoding, bulk_encoding.read_range_as_protobuf, _decline),
     "row-cache": Patch(EncodedRowCache, EncodedRowCache.begin_page, _decline),
     "bulk-hash": Patch(bulk_encoding, bulk_encoding.encode_rows_for_hash, _decline),
     "index-scan": Patch(compactor, compactor.is_index_scan_cheaper, _decline),

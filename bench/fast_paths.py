@@ -166,6 +166,7 @@ _DRIVER_SCRIPT = partial(_driver, _load_dump)
 _SINGLE_GETS = partial(_pipelined, "serializable", 1)
 _CONCURRENT_GETS = partial(_pipelined, "range", 64)
 _CONCURRENT_TXNS = partial(_pipelined, "txn", 64)
+_LIST = partial(_unary, "KV/Range", rpc.RangeRequest(**ALL_KEYS))
 _LIST_PAGE = partial(_unary, "KV/Range", rpc.RangeRequest(limit=500, **ALL_KEYS))
 _HASH = partial(_unary, "Maintenance/HashKV", rpc.HashKVRequest())
 # Writes of keys come last: the reads expect one version of each key, and an uncompacted history.
@@ -179,6 +180,7 @@ WORKLOADS = (
     Workload("query-cache", "driver: SELECT by key", _DRIVER_SELECT, 200, counts_client=True),
     Workload("merged-inserts", "driver: 1,000-row dump", _DRIVER_SCRIPT, 1, counts_client=True),
     Workload("point-reads", "etcd: Range of one key, 64 in flight", _CONCURRENT_GETS, 1000),
+    Workload("bulk-range", "etcd: Range, 10,000 keys without pages", _LIST, 1),
     Workload("row-cache", "etcd: Range, a repeated page of 500 keys", _LIST_PAGE, 10),
     Workload("bulk-hash", "etcd: HashKV of 10,000 keys", _HASH, 1),
     Workload("index-scan", "etcd: Compact after 10,000 updates", _compaction, 1),

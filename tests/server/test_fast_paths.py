@@ -163,6 +163,7 @@ PROGRAMS: dict[Program, set[str]] = {
         "grpc",
         "point-reads",
         "compare-and-put",
+        "bulk-range",
         "row-cache",
         "bulk-hash",
         "index-scan",

@@ -1,7 +1,8 @@
-"""Fast path that makes SQLite encode many rows for HashKV and return them as one BLOB.
+"""Fast path that makes SQLite encode many rows as protobuf and return them as one BLOB.
 
-For small rows this is faster than encoding each row in Python, and SQLite releases the GIL
-meanwhile. If a batch contains a large or unusual row, the caller encodes the batch in Python.
+This takes about half the time of encoding each row in Python, and SQLite releases the GIL
+meanwhile. It works only for small rows, and nearly all rows are small. If a batch contains a large
+or unusual row, the functions return None and the caller encodes the batch in Python.
 
 SQLite's string operators preserve arbitrary bytes, and a final CAST marks the result as a BLOB.
 """
@@ -12,10 +13,12 @@ import json
 from bisect import bisect_left
 from collections.abc import Sequence
 from functools import cache
+from io import BytesIO
 from typing import Final, NamedTuple
 
 from dqlite_py.etcd.kv import store
-from dqlite_py.etcd.kv.range_encoding import encode_varint
+from dqlite_py.etcd.kv.range_encoding import ROW_OVERHEAD_BYTES, encode_varint
+from dqlite_py.etcd.kv.row_cache import EncodedRowCache
 from dqlite_py.etcd.kv.store import MAIN_REVISION_SHIFT, SUB_REVISION_LIMIT, SUB_REVISION_SHIFT, TOMBSTONE_BIT
 from dqlite_py.replica.contract import SqlConnection
 
@@ -89,7 +92,99 @@ def _key_value_sql(mod_revision: str) -> str:
 
 _IS_ENCODABLE = """length(row.key)+length(row.value)<=?3 AND row.lease>=0 AND row.version>0
     AND row.create_revision>0"""
+_KEY_VALUE_SQL = _key_value_sql(_varint_sql(f"(row.id>>{MAIN_REVISION_SHIFT})"))
+# The LIMIT keeps SQLite from flattening the subquery, which would evaluate its expression several
+# times.
+_RANGE_TEMPLATE = """SELECT COUNT(*), MAX(key), COUNT(pair)=COUNT(*),
+    CAST(group_concat(x'12'||{size}||pair, '') AS BLOB)
+    FROM (SELECT row.key AS key, CASE WHEN {is_plain} THEN {pair} END AS pair
+    FROM {live} AS live CROSS JOIN revisions AS row ON row.id=live.id LIMIT -1)"""
+_RANGE_SQL = {
+    interval: _RANGE_TEMPLATE.format(
+        size=_short_varint_sql("octet_length(pair)"),
+        is_plain=_IS_ENCODABLE,
+        pair=_KEY_VALUE_SQL,
+        live=store.LIVE_KEYS_SQL.format(interval=interval),
+    )
+    for interval in (store.BOUNDED_RANGE_SQL, store.OPEN_RANGE_SQL)
+}
+_LIVE_IDS_SQL = {
+    interval: f"SELECT json_group_array(id), MAX(key) FROM {store.LIVE_KEYS_SQL.format(interval=interval)}"  # noqa: S608
+    for interval in (store.BOUNDED_RANGE_SQL, store.OPEN_RANGE_SQL)
+}
+_FIELDS_SQL = f"""SELECT COUNT(pair)=COUNT(*), json_group_array(id),
+    json_group_array(octet_length(pair)+2+(octet_length(pair)>127)),
+    CAST(group_concat(x'12'||{_short_varint_sql("octet_length(pair)")}||pair, '') AS BLOB)
+    FROM (SELECT id, CASE WHEN {_IS_ENCODABLE} THEN {_KEY_VALUE_SQL} END AS pair
+    FROM revisions AS row WHERE id IN (SELECT value FROM json_each(?4)) LIMIT -1)"""  # noqa: S608
 
+
+class EncodedKeyValues(NamedTuple):
+    """Consecutive key-value pairs, serialized as the ``kvs`` fields of a RangeResponse."""
+
+    key_count: int
+    last_key: bytes
+    data: bytes
+
+
+def read_range_as_protobuf(
+    session: SqlConnection, key: bytes, range_end: bytes, bound: int, *, limit: int, max_bytes: int
+) -> EncodedKeyValues | None:
+    """Read up to ``limit`` keys of a range, and have SQLite encode them as RangeResponse fields.
+
+    Only history rows with ids below ``bound`` are considered, and deleted keys are left out.
+    Returns None if any row is too large or unusual for SQLite to encode. A row is too large if its
+    key and value together exceed ``max_bytes``; its value is then not read.
+    """
+    interval, bindings = store.range_condition(key, range_end)
+    ((keys, last, are_encodable, fields),) = session.execute(
+        _RANGE_SQL[interval],
+        (_FINAL_VARINTS, _CONTINUED_VARINTS, min(max_bytes, MAX_KEY_VALUE_BYTES), *bindings, bound, limit),
+    )
+    if not keys:
+        return EncodedKeyValues(0, b"", b"")
+    return EncodedKeyValues(keys, last, fields) if are_encodable else None
+
+
+def read_range_through_cache(
+    row_cache: EncodedRowCache,
+    session: SqlConnection,
+    key: bytes,
+    range_end: bytes,
+    bound: int,
+    *,
+    limit: int,
+    max_bytes: int,
+) -> EncodedKeyValues | None:
+    """Like ``read_range_as_protobuf``, but read only the rows that are not cached, and cache them.
+
+    All rows below ``bound`` must be committed.
+    """
+    interval, bindings = store.range_condition(key, range_end)
+    ((ids_json, last_key),) = session.execute(_LIVE_IDS_SQL[interval], (*bindings, bound, limit))
+    row_ids = json.loads(ids_json)
+    fields = row_cache.find(row_ids)
+    if max(map(len, fields.values()), default=0) > max_bytes + ROW_OVERHEAD_BYTES:
+        return None
+    if len(fields) < len(row_ids):
+        encoded = _encode_fields(session, [row_id for row_id in row_ids if row_id not in fields], max_bytes)
+        if encoded is None:
+            return None
+        row_cache.add(encoded)
+        fields |= encoded
+    return EncodedKeyValues(len(row_ids), last_key or b"", b"".join(map(fields.__getitem__, row_ids)))
+
+
+def _encode_fields(session: SqlConnection, row_ids: list[int], max_bytes: int) -> dict[int, bytes] | None:
+    """Return the RangeResponse field of each of these rows, or None if SQLite cannot encode one."""
+    bindings = _FINAL_VARINTS, _CONTINUED_VARINTS, min(max_bytes, MAX_KEY_VALUE_BYTES), json.dumps(row_ids)
+    ((are_encodable, ids_json, sizes_json, data),) = session.execute(_FIELDS_SQL, bindings)
+    if not are_encodable:
+        return None
+    return dict(zip(json.loads(ids_json), map(BytesIO(data).read, json.loads(sizes_json)), strict=True))
+
+
+# --- rows for HashKV ------------------------------------------------------------------------------
 # Revisions in one block differ only in their low 14 bits; the high bits are bound as parameters.
 _BLOCK_REVISIONS: Final = 1 << 14
 

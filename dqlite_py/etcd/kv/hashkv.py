@@ -28,6 +28,7 @@ from dqlite_py.etcd.kv.bulk_encoding import EncodedHistoryRows
 from dqlite_py.etcd.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.etcd.kv.committed_reader import CommittedReader, gather_pair
 from dqlite_py.etcd.kv.machine import EtcdStateMachine
+from dqlite_py.etcd.kv.range_encoding import encode_key_value
 from dqlite_py.etcd.kv.ranges import require_readable_revision
 from dqlite_py.etcd.kv.store import MAIN_REVISION_SHIFT, TOMBSTONE_BIT, RevisionView
 from dqlite_py.lib.loop.client_context import CURRENT_CLIENT
@@ -329,20 +330,23 @@ def _hash_rows(view: RevisionView, progress: _HashProgress, first_id: int, end: 
     rows = size_bytes = 0
     next_id, limit = first_id, _BATCH_ROWS
     while next_id < end and rows < _CHUNK_ROWS and size_bytes < _CHUNK_BYTES:
+        before = rows, size_bytes
         limit = min(limit, _CHUNK_ROWS - rows)
-        encoded = _encode_rows(view, progress, next_id, end, limit)
-        checksum = google_crc32c.extend(checksum, encoded.data)
-        rows += encoded.row_count
-        size_bytes += len(encoded.data)
-        next_id = encoded.next_id
-        usual_bytes = len(encoded.data) // max(1, encoded.row_count)
+        for encoded in _encode_rows(view, progress, next_id, end, limit):
+            checksum = google_crc32c.extend(checksum, encoded.data)
+            rows += encoded.row_count
+            size_bytes += len(encoded.data)
+            next_id = encoded.next_id
+            if size_bytes >= _CHUNK_BYTES:  # can happen with large rows, which arrive one at a time
+                break
+        usual_bytes = (size_bytes - before[1]) // max(1, rows - before[0])
         limit = min(_BATCH_ROWS, _BATCH_BYTES // max(1, usual_bytes) + 1)
     return _HashedRows(rows, size_bytes, checksum, first_id, next_id)
 
 
 def _encode_rows(
     view: RevisionView, progress: _HashProgress, first_id: int, end: int, limit: int
-) -> EncodedHistoryRows:
+) -> Iterable[EncodedHistoryRows]:
     """Encode up to ``limit`` history rows from ``first_id`` on as etcd stores them, for hashing.
 
     Rows that compaction has made obsolete add no bytes.
@@ -356,7 +360,7 @@ def _encode_rows(
         view.session, first_id, end, limit=limit, max_bytes=max_bytes, superseded=skipped
     )
     if encoded is not None:
-        return encoded
+        return (encoded,)
     rows = view.session.execute(_ALL_ROWS_SQL, (first_id, end, limit))
     if not is_old or superseded is None:
         return _encode_rows_in_python(rows, end, limit, None)
@@ -366,30 +370,26 @@ def _encode_rows(
 
 def _encode_rows_in_python(
     rows: Iterable[tuple[Any, ...]], end: int, limit: int, superseded: frozenset[int] | None
-) -> EncodedHistoryRows:
-    """Encode about ``_BATCH_BYTES`` of history rows for hashing, when SQLite cannot encode them in bulk.
+) -> Iterable[EncodedHistoryRows]:
+    """Encode history rows for hashing one at a time, when SQLite cannot encode them in bulk.
 
     ``superseded`` is None, or a set of the ids of rows to skip. If it is a set, tombstones are
     skipped too.
     """
-    count = size_bytes = 0
-    parts: list[bytes] = []
-    pair = kv_pb2.KeyValue()
-    for row_id, pair.key, pair.create_revision, pair.version, pair.lease, value in rows:
+    count = 0
+    for row_id, key, create_revision, version, lease, value in rows:
         count += 1
         if superseded is not None and (row_id & TOMBSTONE_BIT or row_id in superseded):
+            yield EncodedHistoryRows(1, b"", row_id + 1)
             continue
         main, sub = (row_id >> MAIN_REVISION_SHIFT, row_id >> store.SUB_REVISION_SHIFT & (store.SUB_REVISION_LIMIT - 1))
         if row_id & TOMBSTONE_BIT:
-            change = b"t" + kv_pb2.KeyValue(key=pair.key).SerializeToString()
+            change = b"t" + kv_pb2.KeyValue(key=key).SerializeToString()
         else:
-            pair.mod_revision, pair.value = main, value or b""
-            change = pair.SerializeToString()
-        parts += _REVISION.pack(main, b"_", sub), change
-        size_bytes += len(change)
-        if size_bytes > _BATCH_BYTES:
-            return EncodedHistoryRows(count, b"".join(parts), row_id + 1)
-    return EncodedHistoryRows(count, b"".join(parts), end if count < limit else row_id + 1)
+            change = encode_key_value(key, create_revision, main, version, lease, value or b"")
+        yield EncodedHistoryRows(1, _REVISION.pack(main, b"_", sub) + change, row_id + 1)
+    if count < limit:
+        yield EncodedHistoryRows(0, b"", end)
 
 
 # --- combining the checksums of chunks ------------------------------------------------------------

@@ -1,22 +1,22 @@
 """Protobuf encoding of range responses on reader threads, which keeps the event loop free.
 
-A protobuf message is the concatenation of its fields, so each row is serialized alone, and the results
-are joined into chunks.
+The protobuf library copies a message when it is nested in another. To avoid those copies, small
+rows are encoded many at a time. A large value bypasses the library: its field header is encoded by
+hand, and the value's bytes are appended unchanged.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Any, NamedTuple
 
-from dqlite_py.etcd.kv.store import MAIN_REVISION_SHIFT
+from dqlite_py.etcd.kv.store import MAIN_REVISION_SHIFT, KeyRow
 from dqlite_py.lib.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
 from dqlite_py.pb import kv_pb2, rpc_pb2
 
 ENCODED_CHUNK_BYTES = 64 * 1024  # approximate size of the part of a response that is copied at once
 ROW_OVERHEAD_BYTES = 64  # approximate encoded size of a row without its key and value
-LARGE_VALUE_BYTES = 4096  # a value of this size bypasses the protobuf library, which would copy it three times
+LARGE_VALUE_BYTES = 1024
 _KVS_TAG = b"\x12"  # tag of field 2 of a RangeResponse
 _VALUE_TAG = b"\x2a"  # tag of field 5 of a KeyValue
 _RANGE_RESPONSE_TAG = b"\x0a"  # tag of field 1 of a RangeStreamResponse
@@ -38,64 +38,116 @@ def field_header(tag: bytes, size_bytes: int) -> bytes:
     return tag + encode_varint(size_bytes)
 
 
-def encode_rows(rows: Iterable[tuple[Any, ...]]) -> Iterator[bytes]:
-    """Yield each row, which has the columns of a ``KeyRow``, serialized as a ``kvs`` field of a RangeResponse.
+def encode_key_value(
+    key: bytes, create_revision: int, mod_revision: int, version: int, lease: int, value: bytes
+) -> bytes:
+    """Return a serialized KeyValue message with these fields."""
+    return kv_pb2.KeyValue(
+        key=key, create_revision=create_revision, mod_revision=mod_revision, version=version, value=value, lease=lease
+    ).SerializeToString()
 
-    Many rows pass through one message, because creating a message costs more than filling it. A
-    message keeps the memory of all its values, so it is replaced after each chunk.
+
+class RangeEncoder:
+    """Builds a serialized RangeResponse incrementally from rows. It is not thread-safe.
+
+    Small rows are first collected in the protobuf message ``response``. When enough have
+    accumulated, they are serialized together and appended to ``chunks``. The complete result
+    consists of ``chunks``, followed by the rows that are still in ``response``.
     """
-    left_bytes = 0
-    for key, row_id, create_revision, version, lease, value in rows:
-        if left_bytes <= 0:
-            response, left_bytes = rpc_pb2.RangeResponse(), ENCODED_CHUNK_BYTES
-            pair, serialize = response.kvs.add(), response.SerializeToString
-        pair.key, pair.mod_revision = key, row_id >> MAIN_REVISION_SHIFT
-        pair.create_revision, pair.version = create_revision, version
-        if value is None or len(value) < LARGE_VALUE_BYTES:
-            pair.lease, pair.value = lease, value or b""
-            field = serialize()
+
+    def __init__(self) -> None:
+        self.chunks = ChunkedMessage()
+        self.response = rpc_pb2.RangeResponse()
+        self.size_bytes = 0  # keys and values, plus ROW_OVERHEAD_BYTES per row
+        self._parts: list[bytes] = []  # start of the next chunk; precedes the rows in ``response``
+        self._pending_bytes = 0  # in ``_parts`` and ``response`` together
+
+    def add(self, row: KeyRow) -> None:
+        """Append one row to the response."""
+        value = row.value or b""
+        if len(value) < LARGE_VALUE_BYTES:
+            self.response.kvs.add(
+                key=row.key,
+                create_revision=row.create_revision,
+                mod_revision=row.id >> MAIN_REVISION_SHIFT,
+                version=row.version,
+                lease=row.lease,
+                value=value,
+            )
         else:
-            pair.lease, pair.value = 0, b""
-            head = pair.SerializeToString() + field_header(_VALUE_TAG, len(value))
-            tail = kv_pb2.KeyValue(lease=lease).SerializeToString() if lease else b""
-            field = b"".join((field_header(_KVS_TAG, len(head) + len(value) + len(tail)), head, value, tail))
-        left_bytes -= len(field)
-        yield field
+            self._add_large(row, value)
+        self._account(len(row.key) + len(value) + ROW_OVERHEAD_BYTES)
 
+    def add_encoded(self, fields: bytes) -> None:
+        """Append rows that SQLite has already serialized as the ``kvs`` fields of a RangeResponse."""
+        self._encode_small_rows()
+        self._parts.append(fields)
+        self._account(len(fields))
 
-class EncodedRows(NamedTuple):
-    """Consecutive rows of a key range, serialized as the ``kvs`` fields of a RangeResponse."""
+    def _account(self, size_bytes: int) -> None:
+        self.size_bytes += size_bytes
+        self._pending_bytes += size_bytes
+        if self._pending_bytes >= ENCODED_CHUNK_BYTES:
+            self._encode_small_rows()
+            self._end_chunk()
 
-    chunks: ChunkedMessage
-    key_count: int
-    size_bytes: int
-    last_key: bytes  # set only with ``has_more``
-    has_more: bool  # a limit has left out further rows
+    def finish(self) -> None:
+        """Join the rows that are already serialized into the last chunk of the range response.
 
+        Call this after adding the last row.
+        """
+        if self._parts:
+            self._end_chunk()
 
-def join_rows(fields: Iterable[bytes], max_rows: int, max_bytes: int) -> EncodedRows:
-    """Join up to ``max_rows`` results of ``encode_rows`` into chunks, until they reach ``max_bytes``."""
-    chunks, parts, last = ChunkedMessage(), [], b""
-    key_count = size_bytes = 0
-    chunk_end, has_more = ENCODED_CHUNK_BYTES, False
-    for field in fields:
-        if key_count == max_rows or size_bytes >= max_bytes:
-            has_more = True
-            break
-        parts.append(last := field)
-        key_count += 1
-        size_bytes += len(field)
-        if size_bytes >= chunk_end:
-            chunks.append(b"".join(parts))
-            parts, chunk_end = [], size_bytes + ENCODED_CHUNK_BYTES
-    if parts:
-        chunks.append(b"".join(parts))
-    last_key = rpc_pb2.RangeResponse.FromString(last).kvs[0].key if has_more and last else b""
-    return EncodedRows(chunks, key_count, size_bytes, last_key, has_more)
+    def encode_all(self) -> ChunkedMessage:
+        """Serialize all rows that are still pending, and return the chunks of all added rows.
+
+        Afterwards the message ``response``, which collects pending rows, is empty.
+        """
+        self._encode_small_rows()
+        self.finish()
+        return self.chunks
+
+    def build_response(self, rest: rpc_pb2.RangeResponse) -> rpc_pb2.RangeResponse | EncodedRangeResponse:
+        """Return a RangeResponse with all added rows.
+
+        Its header and other fields are copied from ``rest``.
+        """
+        self.response.MergeFrom(rest)
+        return EncodedRangeResponse(self.response, self.chunks) if self.chunks else self.response
+
+    def _add_large(self, row: KeyRow, value: bytes) -> None:
+        self._encode_small_rows()
+        head = kv_pb2.KeyValue(
+            key=row.key,
+            create_revision=row.create_revision,
+            mod_revision=row.id >> MAIN_REVISION_SHIFT,
+            version=row.version,
+        ).SerializeToString() + field_header(_VALUE_TAG, len(value))
+        lease = kv_pb2.KeyValue(lease=row.lease).SerializeToString()
+        size_bytes = len(head) + len(value) + len(lease)
+        self._parts += (field_header(_KVS_TAG, size_bytes) + head, value, lease)
+
+    def _encode_small_rows(self) -> None:
+        """Serialize the small rows that have been buffered for the range response.
+
+        This must be done before any later row is appended as bytes, to keep the rows in order.
+        """
+        if self.response.kvs:
+            self._parts.append(self.response.SerializeToString())
+            self.response.Clear()
+
+    def _end_chunk(self) -> None:
+        self.chunks.append(b"".join(self._parts))
+        self._parts.clear()
+        self._pending_bytes = 0
 
 
 class EncodedRangeResponse:
-    """A RangeResponse whose key-value pairs are already serialized. A protobuf message holds the other fields."""
+    """A RangeResponse in which the first key-value pairs are already serialized as bytes.
+
+    An ordinary protobuf message holds the remaining key-value pairs and all other fields.
+    """
 
     def __init__(self, response: rpc_pb2.RangeResponse, chunks: ChunkedMessage) -> None:
         self._response = response

@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from dqlite_py import errors
-from dqlite_py.etcd.kv import store, validation
+from dqlite_py.etcd.kv import bulk_encoding, store, validation
 from dqlite_py.etcd.kv.count_cache import KeyCountCache, ResponseSizeCache
-from dqlite_py.etcd.kv.range_encoding import EncodedRangeResponse, EncodedRows, encode_rows, join_rows
+from dqlite_py.etcd.kv.range_encoding import ROW_OVERHEAD_BYTES, EncodedRangeResponse, RangeEncoder
 from dqlite_py.etcd.kv.row_cache import EncodedRowCache
 from dqlite_py.etcd.kv.store import KeyRow, RevisionView, to_key_value
 from dqlite_py.lib.http.grpc.messages import ChunkedMessage
@@ -25,9 +25,13 @@ from dqlite_py.replica.contract import SqlConnection
 
 RANGE_CHUNK_BYTES = 1024 * 1024  # a chunk ends with the row that exceeds this size
 RANGE_CHUNK_ROWS = 5000
-CACHED_PAGE_ROWS = range(16, RANGE_CHUNK_ROWS + 1)  # limits of the requests that may use the row cache
+MIN_BULK_ROWS = 16  # rows per bulk query, which is wasted if any one row cannot be encoded
+MAX_BULK_ROWS = 512
 MAX_BUFFERED_RESPONSE_BYTES = 4 * 1024 * 1024  # a larger response is read as the client consumes it
+BULK_SHRINK_FACTOR = 8  # divides the batch size after a bulk query has failed
+MAX_ROW_SIZE_RATIO = 4  # a row in a batch may be this many times the usual size
 SIZE_SAMPLE_ROWS = 64  # rows read first, to estimate the size of the response
+SPLIT_KEYS_PER_READ = 16
 ROWS_PER_MEASUREMENT = 12_000  # more rows per read means that more of them share a page
 
 _Request = rpc_pb2.RangeRequest
@@ -88,14 +92,15 @@ def execute_encoded_range(
 ) -> rpc_pb2.RangeResponse | EncodedRangeResponse | RangeCursor:
     """Execute a range request, and return either its response or a cursor for streaming it.
 
-    The keys of the response are serialized in advance. If the response would exceed
+    The keys of a large response are serialized in advance. If the response would exceed
     ``max_bytes``, the result is a cursor at the start of the range, and the caller streams the
     response from there. Requests with sorting or filters always get a response, because they need
     all rows in memory anyway. ``counts`` caches the key counts of paginated requests, and
     ``row_cache`` their rows, so ``view`` must contain only committed rows.
     """
     if not _is_key_order_scan(request):
-        return _execute_sorted_range(request, view)
+        response, rows = _select_rows(request, view)
+        return _encode_rows(rows).build_response(response)
     bound = _id_bound(request, view)
     response = rpc_pb2.RangeResponse()
     response.header.revision = view.revision
@@ -104,12 +109,9 @@ def execute_encoded_range(
         return response
     cursor = RangeCursor(request.key, 0, max(request.revision, 0) or view.revision, view.revision)
     samples_first = request.limit <= 0 and max_bytes < sys.maxsize
-    if request.limit in CACHED_PAGE_ROWS and request.range_end and not request.keys_only:
+    if request.limit >= MIN_BULK_ROWS and request.range_end and not request.keys_only:
         is_repeated = row_cache.begin_page(request.key, request.range_end)
-        if is_repeated:
-            scan = _scan_through_cache(request, cursor, view, max_bytes, row_cache)
-        else:
-            scan = _scan(request, cursor, view, sys.maxsize, max_bytes)
+        scan = _scan(request, cursor, view, sys.maxsize, max_bytes, row_cache if is_repeated else None)
         row_cache.end_page(scan.keys_sent, scan.rows.size_bytes)
     else:
         scan = _scan(request, cursor, view, SIZE_SAMPLE_ROWS if samples_first else sys.maxsize, max_bytes)
@@ -123,8 +125,8 @@ def execute_encoded_range(
     if scan.more:
         response.count = counts.count_keys(view, request.key, request.range_end, bound)
         left = response.count - scan.keys_sent
-        counts.put(scan.rows.last_key + b"\0", request.range_end, bound, left)
-    return EncodedRangeResponse(response, scan.rows.chunks) if scan.keys_sent else response
+        counts.put(scan.last_key + b"\0", request.range_end, bound, left)
+    return scan.rows.build_response(response)
 
 
 def _likely_exceeds(
@@ -136,12 +138,13 @@ def _likely_exceeds(
     return store.has_min_keys(view.session, request.key, request.range_end, bound, keys)
 
 
-def _execute_sorted_range(request: rpc_pb2.RangeRequest, view: RevisionView) -> EncodedRangeResponse:
-    """Execute a request with sorting or filters, which needs all rows at once."""
-    response, rows = _select_rows(request, view)
+def _encode_rows(rows: list[KeyRow]) -> RangeEncoder:
+    encoder = RangeEncoder()
     rows.reverse()  # pop from the end, so that each row is freed once it is encoded
-    fields = encode_rows(rows.pop() for _ in range(len(rows)))
-    return EncodedRangeResponse(response, join_rows(fields, sys.maxsize, sys.maxsize).chunks)
+    while rows:
+        encoder.add(rows.pop())
+    encoder.finish()
+    return encoder
 
 
 def _id_bound(request: rpc_pb2.RangeRequest, view: RevisionView) -> int:
@@ -243,7 +246,8 @@ class _ScanResult(NamedTuple):
     ``keys_sent`` counts the keys of the whole response so far, including these rows.
     """
 
-    rows: EncodedRows
+    rows: RangeEncoder
+    last_key: bytes
     keys_sent: int
     more: bool  # the range has keys beyond the request's limit
     next_cursor: RangeCursor | None  # set if the scan stopped at a size limit before the end
@@ -272,20 +276,24 @@ def read_stream_chunk(
     Merged together, the messages equal the response to the same Range (etcd behaviour). Raises
     FutureRevision or Compacted.
     """
-    if not _is_key_order_scan(request):
-        return RangeStreamChunk(_execute_sorted_range(request, view), None)
+    if not _is_key_order_scan(request):  # sorting needs all rows at once
+        summary, ordered = _select_rows(request, view)
+        encoder = _encode_rows(ordered)
+        encoder.response.MergeFrom(summary)
+        return RangeStreamChunk(EncodedRangeResponse(encoder.response, encoder.chunks), None)
     revision = cursor.revision or max(request.revision, 0) or view.revision
     if cursor.revision:
         _check_rows_exist(view, revision)
     else:
         require_readable_revision(view, revision)
     cursor = cursor._replace(revision=revision, header_revision=cursor.header_revision or view.revision)
-    scan, response, chunks = None, rpc_pb2.RangeResponse(), ChunkedMessage()
+    scan, rows = None, RangeEncoder()
     if not request.count_only:
         scan = _scan(request, cursor, view, RANGE_CHUNK_ROWS, RANGE_CHUNK_BYTES)
-        chunks = scan.rows.chunks
+        rows = scan.rows
         if scan.next_cursor is not None:
-            return RangeStreamChunk(EncodedRangeResponse(response, chunks), scan.next_cursor)
+            return RangeStreamChunk(EncodedRangeResponse(rows.response, rows.chunks), scan.next_cursor)
+    response = rows.response
     response.header.revision = cursor.header_revision
     if scan is None or scan.more:
         key, range_end = request.key, request.range_end
@@ -293,16 +301,39 @@ def read_stream_chunk(
         response.more = scan is not None
     else:  # every key of the range was sent
         response.count = scan.keys_sent
-    return RangeStreamChunk(EncodedRangeResponse(response, chunks), None)
+    return RangeStreamChunk(EncodedRangeResponse(response, rows.chunks), None)
 
 
-def read_next_rows(
-    request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView
-) -> tuple[ChunkedMessage, RangeCursor | None]:
-    """Read the next rows of a range response that has already started. Return them, and the next cursor."""
+class EncodedRangeRows(NamedTuple):
+    """A batch of serialized rows of a range response, and the cursor for the next batch."""
+
+    chunks: ChunkedMessage
+    keys_sent: int  # total for the response, including these rows
+    next_cursor: RangeCursor | None
+
+
+def read_next_rows(request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView) -> EncodedRangeRows:
+    """Read and encode the next rows of a range response that has already started."""
     _check_rows_exist(view, cursor.revision)
-    scan = _scan(request, cursor, view, RANGE_CHUNK_ROWS, RANGE_CHUNK_BYTES)
-    return scan.rows.chunks, scan.next_cursor
+    # The limits have headroom, so that a part that was sized for one chunk fits in one read.
+    scan = _scan(request, cursor, view, 2 * RANGE_CHUNK_ROWS, RANGE_CHUNK_BYTES + RANGE_CHUNK_BYTES // 4)
+    return EncodedRangeRows(scan.rows.encode_all(), scan.keys_sent, scan.next_cursor)
+
+
+def find_split_keys(request: rpc_pb2.RangeRequest, cursor: RangeCursor, stride: int, view: RevisionView) -> list[bytes]:
+    """Return boundary keys that split the unread rest of a key range into parts of similar size.
+
+    Each part spans about ``stride`` rows of the key history. At most ``SPLIT_KEYS_PER_READ`` keys
+    are returned.
+    """
+    split_keys, start = list[bytes](), cursor.start_key
+    while len(split_keys) < SPLIT_KEYS_PER_READ:
+        split_key = store.key_after_skipping_rows(view.session, start, request.range_end, stride)
+        if split_key is None:
+            break
+        start = split_key
+        split_keys.append(start)
+    return split_keys
 
 
 def count_keys_ignoring_limit(
@@ -322,49 +353,79 @@ def count_keys_ignoring_limit(
 
 
 def _scan(
-    request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView, max_rows: int, max_bytes: int
+    request: rpc_pb2.RangeRequest,
+    cursor: RangeCursor,
+    view: RevisionView,
+    max_rows: int,
+    max_bytes: int,
+    row_cache: EncodedRowCache | None = None,
 ) -> _ScanResult:
     """Read and encode rows from ``cursor`` until the range ends or a limit is reached."""
     limit = min(request.limit, _MAX_LIMIT) if request.limit > 0 else _MAX_LIMIT
-    max_rows, bound = min(limit - cursor.keys_sent, max_rows), store.first_row_id_after_revision(cursor.revision)
-    # The extra row shows whether more follow.
-    select = partial(store.select_range_columns, limit=max_rows + 1, with_value=not request.keys_only)
-    # No variable may refer to the rows: a traceback would keep their read transaction open.
-    rows = join_rows(encode_rows(select(view.session, cursor.start_key, request.range_end, bound)), max_rows, max_bytes)
-    sent = cursor.keys_sent + rows.key_count
-    if rows.has_more and sent < limit:
-        return _ScanResult(rows, sent, False, cursor._replace(start_key=rows.last_key + b"\0", keys_sent=sent))
-    return _ScanResult(rows, sent, rows.has_more, None)
+    end = min(limit, cursor.keys_sent + max_rows)
+    rows, last, sent, with_value = RangeEncoder(), b"", cursor.keys_sent, not request.keys_only
+    if request.range_end and with_value:
+        last, sent = _scan_in_bulk(request.range_end, cursor, view, end, max_bytes, rows, row_cache)
+    start, bound = last + b"\0" if last else cursor.start_key, store.first_row_id_after_revision(cursor.revision)
+    wanted = end - sent + 1  # the extra row shows whether more follow
+    for row in store.select_range(view.session, start, request.range_end, bound, limit=wanted, with_value=with_value):
+        if sent == limit:
+            rows.finish()
+            return _ScanResult(rows, last, sent, more=True, next_cursor=None)
+        if sent == end or rows.size_bytes >= max_bytes:
+            rows.finish()
+            next_cursor = cursor._replace(start_key=last + b"\0", keys_sent=sent)
+            return _ScanResult(rows, last, sent, more=False, next_cursor=next_cursor)
+        rows.add(row)
+        last = row.key
+        sent += 1
+    rows.finish()
+    return _ScanResult(rows, last, sent, more=False, next_cursor=None)
 
 
-def _scan_through_cache(
-    request: rpc_pb2.RangeRequest, start: RangeCursor, view: RevisionView, max_bytes: int, row_cache: EncodedRowCache
-) -> _ScanResult:
-    """Return a whole page, reading only the rows that are not cached, and cache them.
+def _scan_in_bulk(
+    range_end: bytes,
+    cursor: RangeCursor,
+    view: RevisionView,
+    end: int,
+    max_bytes: int,
+    rows: RangeEncoder,
+    row_cache: EncodedRowCache | None,
+) -> tuple[bytes, int]:
+    """Have SQLite serialize the next rows of a key range, and add them to the encoder ``rows``.
 
-    If the page exceeds ``max_bytes``, the result has the cursor ``start``.
+    This is a fast path. It stops at a size or row limit, or near a row that SQLite cannot
+    serialize, such as a very large one.
+
+    Returns a pair: the last key added, and the number of keys in the whole response so far.
     """
-    bound = store.first_row_id_after_revision(start.revision)
-    row_ids = store.live_row_ids(view.session, request.key, request.range_end, bound, request.limit + 1)
-    more = len(row_ids) > request.limit
-    del row_ids[request.limit :]
-    fields = row_cache.find(row_ids)
-    size_bytes = sum(map(len, fields.values()))
-    if missing := sorted(set(row_ids).difference(fields)):
-        added = {}
-        for row_id, field in zip(missing, encode_rows(store.select_rows_by_id(view.session, missing)), strict=True):
-            added[row_id] = field
-            size_bytes += len(field)
-            if size_bytes > max_bytes:
-                break
-        else:
-            row_cache.add(added)
-            fields |= added
-    if size_bytes > max_bytes:
-        return _ScanResult(EncodedRows(ChunkedMessage(), 0, size_bytes, b"", has_more=True), 0, False, start)
-    # The empty field stands for the rows beyond the limit.
-    rows = join_rows([*map(fields.__getitem__, row_ids), *[b""] * more], request.limit, sys.maxsize)
-    return _ScanResult(rows, rows.key_count, more, None)
+    last, sent, batch, start = b"", cursor.keys_sent, MIN_BULK_ROWS, cursor.start_key
+    max_batch, bound = MAX_BULK_ROWS, store.first_row_id_after_revision(cursor.revision)
+    read = (
+        partial(bulk_encoding.read_range_through_cache, row_cache)
+        if row_cache
+        else bulk_encoding.read_range_as_protobuf
+    )
+    while sent < end and batch >= min(MIN_BULK_ROWS, end - sent):
+        batch = min(batch, end - sent)
+        free_bytes = min(max_bytes - rows.size_bytes, RANGE_CHUNK_BYTES)
+        row_bytes = free_bytes // batch - ROW_OVERHEAD_BYTES
+        encoded = read(view.session, start, range_end, bound, limit=batch, max_bytes=row_bytes)
+        # Some row is too large or unusual: retry with fewer.
+        if encoded is None and batch > MIN_BULK_ROWS:
+            max_batch = batch = max(MIN_BULK_ROWS, batch // BULK_SHRINK_FACTOR)
+            continue
+        if encoded is None or not encoded.key_count:
+            break
+        rows.add_encoded(encoded.data)
+        last, start = encoded.last_key, encoded.last_key + b"\0"
+        sent += encoded.key_count
+        if encoded.key_count < batch:
+            break
+        free_bytes = min(max_bytes - rows.size_bytes, RANGE_CHUNK_BYTES)
+        usual_bytes = len(encoded.data) // encoded.key_count + ROW_OVERHEAD_BYTES
+        batch = min(max_batch, free_bytes // (usual_bytes * MAX_ROW_SIZE_RATIO))
+    return last, sent
 
 
 class RangeBatchSize(NamedTuple):

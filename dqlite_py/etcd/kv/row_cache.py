@@ -68,10 +68,8 @@ class EncodedRowCache:
         return {row_id: fields[row_id] for row_id in row_ids if row_id in fields}
 
     def add(self, fields: Mapping[int, bytes]) -> None:
-        """Cache the fields of committed rows, unless they alone would fill half of the cache."""
+        """Cache the fields of committed rows. Together they must be far smaller than the cache."""
         added_bytes = sum(map(len, fields.values())) + ENTRY_OVERHEAD_BYTES * len(fields)
-        if added_bytes > MAX_CACHED_BYTES // 2:
-            return
         with self._lock:
             if self.size_bytes + added_bytes > MAX_CACHED_BYTES:
                 self._fields, self.size_bytes = {}, 0

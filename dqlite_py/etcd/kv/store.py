@@ -11,7 +11,6 @@ tombstone``, where main and sub are etcd's main and sub revision. This has three
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
 from itertools import count, islice
 from typing import Any, Final, NamedTuple
@@ -76,8 +75,6 @@ LIVE_KEYS_SQL = """(SELECT key, MAX(id) AS id FROM revisions WHERE {interval} AN
     GROUP BY key HAVING MAX(id)&1=0 ORDER BY key LIMIT ?)"""
 _RANGE = """SELECT row.key, row.id, row.create_revision, row.version, row.lease, {value}
     FROM {live} AS live CROSS JOIN revisions AS row ON row.id=live.id"""
-_ROWS_BY_ID = """SELECT row.key, row.id, row.create_revision, row.version, row.lease, row.value
-    FROM json_each(?) AS wanted CROSS JOIN revisions AS row ON row.id=wanted.value"""
 _COUNT = """SELECT COUNT(*) FROM (SELECT MAX(id) AS id FROM revisions
     WHERE {interval} AND id<? GROUP BY key) WHERE id&1=0"""
 
@@ -121,10 +118,6 @@ _MEASURES = {
     )
     for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL, BOUNDED_RANGE_SQL + _CHANGED, OPEN_RANGE_SQL + _CHANGED)
     for with_value in (True, False)
-}
-_LIVE_IDS = {
-    interval: f"SELECT json_group_array(id) FROM {LIVE_KEYS_SQL.format(interval=interval)}"  # noqa: S608
-    for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)
 }
 _GROWTHS = {interval: _GROWTH.format(interval=interval) for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)}
 _COUNTS = {interval: _COUNT.format(interval=interval) for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)}
@@ -333,27 +326,9 @@ def select_range(
     if not range_end:
         row = find_latest_key_row(session, key, bound, with_value=with_value)
         return () if row is None or limit == 0 else (row,)
-    return map(KeyRow._make, select_range_columns(session, key, range_end, bound, limit=limit, with_value=with_value))
-
-
-def select_range_columns(
-    session: SqlConnection, key: bytes, range_end: bytes, bound: int, *, limit: int, with_value: bool
-) -> Iterable[tuple[Any, ...]]:
-    """Like ``select_range``, but return plain tuples, which is faster."""
-    interval, bindings = range_condition(key, range_end or key + b"\0")
-    return session.execute(_RANGES[interval, with_value], (*bindings, bound, limit))
-
-
-def live_row_ids(session: SqlConnection, key: bytes, range_end: bytes, bound: int, limit: int) -> list[int]:
-    """Return the ids of the rows that ``select_range`` would return. The query reads only the index."""
     interval, bindings = range_condition(key, range_end)
-    row_ids: list[int] = json.loads(_fetch_only_row(session, _LIVE_IDS[interval], (*bindings, bound, limit))[0])
-    return row_ids
-
-
-def select_rows_by_id(session: SqlConnection, row_ids: list[int]) -> Iterable[tuple[Any, ...]]:
-    """Lazily return the columns of a ``KeyRow`` for each of these existing rows, in the given order."""
-    return session.execute(_ROWS_BY_ID, (str(row_ids),))
+    statement = _RANGES[interval, with_value]
+    return map(KeyRow._make, session.execute(statement, (*bindings, bound, limit)))
 
 
 def count_keys(session: SqlConnection, key: bytes, range_end: bytes, bound: int) -> int:

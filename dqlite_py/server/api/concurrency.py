@@ -100,7 +100,7 @@ class InProcessClient:
     async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
         """Read a range of keys."""
         response: rpc.RangeResponse | ChunkedMessage = await self._invoke("/etcdserverpb.KV/Range", request)
-        if isinstance(response, ChunkedMessage):  # a list arrives encoded
+        if isinstance(response, ChunkedMessage):  # a large response arrives encoded
             return rpc.RangeResponse.FromString(b"".join(response))
         return response
 

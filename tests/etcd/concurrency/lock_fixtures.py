@@ -92,8 +92,6 @@ class LockTestClient:
             sort_target=rpc.RangeRequest.CREATE,
         )
         found = await self.call("/etcdserverpb.KV/Range", request)
-        if isinstance(found, list):  # the chunks of an encoded response
-            found = rpc.RangeResponse.FromString(b"".join(found))
         return [one.key for one in found.kvs]
 
 

@@ -361,9 +361,10 @@ def test_random_stores_and_requests(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_chunk_ends_with_the_row_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    etcd = filled(monkeypatch, 100, size_bytes=40)
+    etcd = filled(monkeypatch, 100, size_bytes=200)
     pieces = stream_chunks(etcd, rpc.RangeRequest(key=b"k/", range_end=b"k0"))
-    assert [len(piece.kvs) for piece in pieces] == [3, 3, 2, 1]  # the rows grow from 15 bytes on
+    # After the first chunk, the rest is read in smaller parts, two at a time.
+    assert [len(piece.kvs) for piece in pieces] == [3, 1, 1, 2, 2]
 
 
 def test_writes_between_chunks_are_not_visible(monkeypatch: pytest.MonkeyPatch) -> None:

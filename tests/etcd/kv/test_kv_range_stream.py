@@ -1,4 +1,4 @@
-"""Large ranges are read in parts, without leaking memory or tasks."""
+"""Large ranges are read two parts at a time, without leaking memory or tasks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.etcd.kv import ranges
 from dqlite_py.etcd.kv.range_encoding import LazyRangeResponse
 from dqlite_py.etcd.kv.range_pins import RevisionPin
-from dqlite_py.etcd.kv.ranges import RangeBatchSize, RangeCursor
+from dqlite_py.etcd.kv.ranges import EncodedRangeRows, RangeBatchSize, RangeCursor
 from dqlite_py.etcd.kv.store import RevisionView
 from dqlite_py.lib.http.grpc.messages import ChunkedMessage
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -65,9 +65,9 @@ def test_nothing_is_buffered_while_the_client_does_not_read(etcd: SingleEtcd, mo
     read_bytes = []
     next_rows = ranges.read_next_rows
 
-    def counted(request: rpc.RangeRequest, place: RangeCursor, view: RevisionView) -> Any:
+    def counted(request: rpc.RangeRequest, place: RangeCursor, view: RevisionView) -> EncodedRangeRows:
         rows = next_rows(request, place, view)
-        read_bytes.append(sum(map(len, rows[0])))
+        read_bytes.append(sum(map(len, rows.chunks)))
         return rows
 
     monkeypatch.setattr(ranges, "read_next_rows", counted)
@@ -96,7 +96,7 @@ def test_no_measurement_of_a_key_is_wasted(etcd: SingleEtcd, monkeypatch: pytest
     monkeypatch.setattr(ranges, "measure_next_rows", counted)
     asyncio.run(parts_of(etcd, FIRST))
     assert sum(keys) == SMALL
-    assert all(keys[:-1])
+    assert all(keys)
 
 
 @pytest.mark.ci
@@ -104,7 +104,7 @@ def test_frequently_changed_keys_need_no_extra_reads(etcd: SingleEtcd, monkeypat
     reads = []
     next_rows = ranges.read_next_rows
 
-    def counted(request: rpc.RangeRequest, place: RangeCursor, view: RevisionView) -> Any:
+    def counted(request: rpc.RangeRequest, place: RangeCursor, view: RevisionView) -> EncodedRangeRows:
         reads.append(place)
         return next_rows(request, place, view)
 
