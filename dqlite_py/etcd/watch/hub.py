@@ -128,7 +128,9 @@ class WatchHub:
         the error of a read. Several revisions are delivered at once, so that their events share the
         writes of their responses. A single one follows its response, whose client is waiting.
         """
-        if revision == self.delivered_revision + 1 and self._is_idle and self._index.watcher_count:
+        if self._is_idle and not self._index.watcher_count and not self._progress_requests:
+            self.delivered_revision = revision
+        elif self._is_idle and revision == self.delivered_revision + 1:
             asyncio.get_running_loop().call_soon(self._deliver_after_responses)
         else:
             self._deliver(revision)
