@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from dqlite_py.errors import DiskFailed, InvariantBroken, NotLeader
+from dqlite_py.lib.loop.promise import Promise
 from dqlite_py.replica.core.owned_tasks import OwnedTasks
 from dqlite_py.replica.write.write_queue import fail_promise, resolve_promise
 from tests.kit.simulation.loop import run_virtual
@@ -14,12 +15,12 @@ from tests.kit.simulation.loop import run_virtual
 
 def test_a_promise_is_resolved_only_once() -> None:
     async def main() -> None:
-        answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        answer: Promise[object] = Promise()
         resolve_promise(answer, 1)
         resolve_promise(answer, 2)
         fail_promise(answer, NotLeader())
         assert await answer == 1
-        given_up: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        given_up: Promise[object] = Promise()
         given_up.cancel()
         resolve_promise(given_up, 1)
         fail_promise(given_up, NotLeader())
