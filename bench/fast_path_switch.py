@@ -69,6 +69,7 @@ PATCHES = {
     "bulk-range": Patch(bulk_encoding, bulk_encoding.read_range_as_protobuf, _decline),
     "row-cache": Patch(EncodedRowCache, EncodedRowCache.begin_page, _decline),
     "bulk-hash": Patch(bulk_encoding, bulk_encoding.encode_rows_for_hash, _decline),
+    "bulk-events": Patch(bulk_encoding, bulk_encoding.encode_watch_events, _decline),
     "index-scan": Patch(compactor, compactor.is_index_scan_cheaper, _decline),
     "single-read": Patch(handler, handler.serve_single_read, _decline_async),
     "single-write": Patch(handler, handler.execute_single_write, _general_write),

@@ -16,6 +16,8 @@ from http.client import HTTPConnection
 from multiprocessing.connection import Client
 from typing import Any, NamedTuple
 
+import grpc
+
 import dqlite_py
 from bench import load, over_http
 from bench.blocking_client import BlockingGrpcClient
@@ -138,6 +140,26 @@ def _unary(path: str, request: Any, server: ServerProcess) -> Iterator[SendReque
         yield _repeated(partial(caller.call, f"/etcdserverpb.{path}", request.SerializeToString()))
 
 
+@contextmanager
+def _watch_history(server: ServerProcess) -> Iterator[SendRequests]:
+    """Watch all keys from the first revision until each has been seen once."""
+    create = rpc.WatchCreateRequest(start_revision=2, **ALL_KEYS)
+    request = rpc.WatchRequest(create_request=create).SerializeToString()
+    with grpc.insecure_channel(server.address.client) as channel:
+        watch = channel.stream_stream("/etcdserverpb.Watch/Watch")
+
+        def catch_up() -> None:
+            responses, events = watch(iter([request]), timeout=TIMEOUT_S), 0
+            while events < KEY_COUNT:
+                response = rpc.WatchResponse.FromString(next(responses))
+                if response.canceled:
+                    raise CannotMeasure("the watch was canceled")
+                events += len(response.events)
+            responses.cancel()
+
+        yield _repeated(catch_up)
+
+
 def _put_all_keys(server: ServerProcess, rng: random.Random) -> int:
     """Put every rotating key once, in random order, and return the store's revision."""
     keys = [rotating_key(number) for number in rng.sample(range(KEY_COUNT), KEY_COUNT)]
@@ -183,6 +205,7 @@ WORKLOADS = (
     Workload("bulk-range", "etcd: Range, 10,000 keys without pages", _LIST, 1),
     Workload("row-cache", "etcd: Range, a repeated page of 500 keys", _LIST_PAGE, 10),
     Workload("bulk-hash", "etcd: HashKV of 10,000 keys", _HASH, 1),
+    Workload("bulk-events", "etcd: watch of 10,000 past events", _watch_history, 1),
     Workload("index-scan", "etcd: Compact after 10,000 updates", _compaction, 1),
     Workload("compare-and-put", "etcd: Kubernetes' Txn, 64 in flight", _CONCURRENT_TXNS, 500),
 )

@@ -139,6 +139,15 @@ def random_write(client: EtcdClient, rng: Random, lease: int) -> Any:
     )
 
 
+def past_events(client: EtcdClient, first: int, last: int) -> list[Any]:
+    events: list[Any] = []
+    with client.watch(TIMEOUT_S) as watch:
+        watch.watch_key(*ALL_KEYS.values(), start_revision=first)
+        while not events or events[-1].kv.mod_revision < last:
+            events += next(watch).events
+    return events
+
+
 def etcd_program(server: ServerProcess, rng: Random) -> Iterator[object]:
     client, lease = server.client, rng.randrange(1, 1 << 62)
     first = client.grant(3600, lease).header.revision + 1
@@ -151,6 +160,7 @@ def etcd_program(server: ServerProcess, rng: Random) -> Iterator[object]:
             yield comparable(rpc.RangeResponse.FromString(data))
             yield comparable(client.call(rpc.RangeRequest(limit=rng.randrange(30), **ALL_KEYS)))
     last = client.revision()
+    yield past_events(client, first, last)
     yield comparable(client.hash_kv())
     client.compact(rng.randrange(first, last))
     yield comparable(client.hash_kv())
@@ -166,6 +176,7 @@ PROGRAMS: dict[Program, set[str]] = {
         "bulk-range",
         "row-cache",
         "bulk-hash",
+        "bulk-events",
         "index-scan",
     },
 }

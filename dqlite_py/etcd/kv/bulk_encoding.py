@@ -268,3 +268,46 @@ def encode_rows_for_hash(
         next_row = store.fetch_first_row(session, _NTH_ID_SQL, (block_end, end_id, 0))
         return EncodedHistoryRows(0, b"", next_row[0] if next_row else end_id)
     return EncodedHistoryRows(rows, data, next_id) if are_encodable else None
+
+
+_EVENTS_TEMPLATE = """SELECT COUNT(*), MAX(id), COUNT(pair)=COUNT(*),
+    CAST(group_concat(x'5a'||{event}||{kind}||{size}||pair, '') AS BLOB)
+    FROM (SELECT id, pair, octet_length(pair) AS size
+    FROM (SELECT id, CASE
+        WHEN id&{tombstone} THEN CASE WHEN {short} THEN x'0a'||{key}||row.key||x'18'||{main} END
+        WHEN {is_plain} THEN {pair} END AS pair
+    FROM revisions AS row WHERE {interval} AND id>=? AND id<? ORDER BY id LIMIT ?) LIMIT -1)"""
+# The unary plus keeps SQLite from choosing the index on keys, which would sort every match.
+_EVENTS_SQL = {
+    interval: _EVENTS_TEMPLATE.format(
+        event=_short_varint_sql(f"(size+2+(size>127)+2*(id&{TOMBSTONE_BIT}))"),
+        kind=f"CASE WHEN id&{TOMBSTONE_BIT} THEN x'080112' ELSE x'12' END",
+        size=_short_varint_sql("size"),
+        tombstone=TOMBSTONE_BIT,
+        short="length(row.key)<=?3",
+        key=_short_varint_sql("length(row.key)"),
+        main=_varint_sql(_MAIN),
+        is_plain=_IS_ENCODABLE,
+        pair=_key_value_sql(_varint_sql(_MAIN)),
+        interval=interval.replace("key", "+key"),
+    )
+    for interval in (store.BOUNDED_RANGE_SQL, store.OPEN_RANGE_SQL)
+}
+
+
+def encode_watch_events(
+    session: SqlConnection, interval: tuple[bytes, bytes], first_id: int, end_id: int, *, limit: int
+) -> EncodedHistoryRows | None:
+    """Have SQLite encode up to ``limit`` changes of a key range as the events of a WatchResponse.
+
+    The changes are the history rows from ``first_id`` up to, but not including, ``end_id``. Returns
+    None if any row is too large or unusual for SQLite to encode.
+    """
+    condition, bindings = store.range_condition(*interval)
+    ((rows, last_id, are_encodable, data),) = session.execute(
+        _EVENTS_SQL[condition],
+        (_FINAL_VARINTS, _CONTINUED_VARINTS, MAX_KEY_VALUE_BYTES, *bindings, first_id, end_id, limit),
+    )
+    if not are_encodable:
+        return None
+    return EncodedHistoryRows(rows, data or b"", last_id + 1 if rows == limit else end_id)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from dqlite_py.errors import Compacted
-from dqlite_py.etcd.kv import store
+from dqlite_py.etcd.kv import bulk_encoding, store
 from dqlite_py.etcd.kv.bulk_encoding import EncodedHistoryRows
 from dqlite_py.etcd.kv.range_encoding import ROW_OVERHEAD_BYTES
 from dqlite_py.etcd.kv.revision_scan import RETRIABLE_READ_ERRORS, RowSpan
@@ -115,6 +115,13 @@ class HistoryReader:
         if range_end and range_end != OPEN_RANGE_END:
             return _encode_events(session, _EVENTS_OF_RANGE, (*bindings, range_end))
         return _encode_events(session, _EVENTS_OF_OPEN_RANGE if range_end else _EVENTS_OF_KEY, bindings)
+
+    def read_events_in_bulk(
+        self, session: SqlConnection, watch_filter: WatchFilter, span: RowSpan, limit: int
+    ) -> EncodedHistoryRows | None:
+        """Have SQLite serialize the first ``limit`` events of the filter's key range; return None if it cannot."""
+        interval = watch_filter.key, watch_filter.range_end
+        return bulk_encoding.encode_watch_events(session, interval, *span, limit=limit)
 
     def read_events_by_id(
         self, session: SqlConnection, row_ids: list[int], prev_kv_floor: int

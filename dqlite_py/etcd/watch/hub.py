@@ -19,6 +19,7 @@ from dqlite_py.errors import DqliteError, ServerStopped
 from dqlite_py.etcd.kv.machine import EtcdStateMachine
 from dqlite_py.etcd.kv.revision_scan import READ_RETRY_DELAY_S
 from dqlite_py.etcd.kv.store import MAIN_REVISION_SHIFT, NEVER_COMPACTED, OPEN_RANGE_END
+from dqlite_py.etcd.watch.bulk_history import BulkEventChunk, read_bulk_event_chunk
 from dqlite_py.etcd.watch.history import (
     CHUNK_BYTES,
     NO_PREV_KV,
@@ -258,7 +259,9 @@ class WatchHub:
         head.revision, head.raft_term = revision, self._replica.term
         return self._header.SerializeToString()
 
-    async def read_events(self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int) -> EventChunk:
+    async def read_events(
+        self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int, *, may_use_bulk: bool
+    ) -> EventChunk | BulkEventChunk:
         """Read about ``max_bytes`` of events from the revisions ``first`` to ``last``, for a lagging watcher.
 
         A read of only a few revisions runs directly on the event loop, so no new revision can
@@ -269,8 +272,10 @@ class WatchHub:
         """
         machine = self.machine
 
-        def query(session: SqlConnection) -> EventChunk:
+        def query(session: SqlConnection) -> EventChunk | BulkEventChunk:
             span = (first, last)
+            if may_use_bulk and (bulk := read_bulk_event_chunk(session, self._history, watch_filter, span, max_bytes)):
+                return bulk
             return read_event_chunk(session, self._history, watch_filter, span, max_bytes, machine.compact_revision)
 
         has_many_rows = partial(self._history.has_many_rows, first=first, last=last)

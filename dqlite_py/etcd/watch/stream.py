@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from dqlite_py.etcd.kv.machine import EtcdStateMachine
 from dqlite_py.etcd.kv.revision_scan import READ_RETRY_DELAY_S
 from dqlite_py.etcd.kv.store import OPEN_RANGE_END, TOMBSTONE_BIT
+from dqlite_py.etcd.watch.bulk_history import SMALL_EVENT_BYTES, BulkEventChunk
 from dqlite_py.etcd.watch.history import (
     CHUNK_BYTES,
     TRANSIENT_READ_ERRORS,
@@ -233,6 +234,7 @@ class Watcher:
     __slots__ = (
         "encoded_id",
         "fragment_bytes",
+        "has_small_events",
         "id",
         "is_idle",
         "is_synced",
@@ -271,6 +273,14 @@ class Watcher:
         )
         self.is_synced = False
         self.is_idle = True  # no events were sent since the last periodic progress notification
+        self.has_small_events = True  # on average, in the last chunk of past events
+
+    @property
+    def may_use_bulk(self) -> bool:
+        """Whether SQLite can serialize the watcher's past events, and would probably be faster."""
+        _, range_end, excluded_types, with_prev_kv = self.watch_filter
+        is_plain = bool(range_end) and not excluded_types and not with_prev_kv and self.fragment_bytes is None
+        return is_plain and self.has_small_events
 
     @property
     def size_bytes(self) -> int:
@@ -308,6 +318,12 @@ class Watcher:
         if self.fragment_bytes is None:
             return [b"".join((header, self.encoded_id, *fields))]
         return fragment_response(header + self.encoded_id, fields, self.fragment_bytes)
+
+    def build_past_responses(self, header: bytes, chunk: EventChunk | BulkEventChunk) -> tuple[list[bytes] | None, int]:
+        """Return the responses for a chunk that was read with this watcher's filter, and their number of events."""
+        if isinstance(chunk, BulkEventChunk):
+            return [b"".join((header, self.encoded_id, chunk.data))] if chunk.data else [], chunk.event_count
+        return self.build_responses(header, chunk.events, has_prev_kv=self.watch_filter.with_prev_kv), len(chunk.events)
 
 
 def filter_from_request(request: rpc.WatchCreateRequest) -> WatchFilter:
@@ -368,7 +384,9 @@ class WatchHubInterface(Protocol):
     def encoded_header(self, revision: int) -> bytes:
         """Return this member's response header, encoded as a WatchResponse field."""
 
-    async def read_events(self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int) -> EventChunk:
+    async def read_events(
+        self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int, *, may_use_bulk: bool
+    ) -> EventChunk | BulkEventChunk:
         """Read one chunk of the events from revision ``first`` to ``last``."""
 
     def queue_large_revision(self, watcher: Watcher, revision: int, *, is_catching_up: bool) -> bool:
@@ -571,8 +589,8 @@ class WatchStream:
         # Read no more than the outbox can hold.
         max_bytes = min(CHUNK_BYTES, hub.outbox_limit.limit_bytes)
         try:
-            events, next_revision, is_next_large = await hub.read_events(
-                watcher.watch_filter, first, hub.delivered_revision, max_bytes
+            chunk = await hub.read_events(
+                watcher.watch_filter, first, hub.delivered_revision, max_bytes, may_use_bulk=watcher.may_use_bulk
             )
         except TRANSIENT_READ_ERRORS:
             if first >= hub.machine.compact_revision:
@@ -580,13 +598,15 @@ class WatchStream:
             return
         if watcher not in self._unsynced:
             return  # the watcher was cancelled during the read
-        header = hub.encoded_header(hub.machine.revision)
-        if responses := watcher.build_responses(header, events, has_prev_kv=watcher.watch_filter.with_prev_kv):
+        responses, event_count = watcher.build_past_responses(hub.encoded_header(hub.machine.revision), chunk)
+        next_revision, is_next_large = chunk.next_revision, isinstance(chunk, EventChunk) and chunk.is_next_large
+        if responses:
             if not self.outbox.try_put(responses):
                 return
-            watcher.is_idle = False
-            hub.events_total += len(events)
-            if (size_bytes := sum(map(len, responses))) >= max_bytes and not is_next_large:
+            size_bytes = sum(map(len, responses))
+            watcher.is_idle, watcher.has_small_events = False, size_bytes < event_count * SMALL_EVENT_BYTES
+            hub.events_total += event_count
+            if size_bytes >= max_bytes and not is_next_large:
                 self.outbox.require_room(size_bytes)  # the next chunk is probably as large
         if is_next_large and hub.queue_large_revision(watcher, next_revision, is_catching_up=True):
             next_revision += 1

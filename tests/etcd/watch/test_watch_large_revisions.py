@@ -12,7 +12,7 @@ import pytest
 
 from dqlite_py.errors import RequestTimeout
 from dqlite_py.etcd.kv.commands import KvCommand, KvCommandKind
-from dqlite_py.etcd.watch import history, hub
+from dqlite_py.etcd.watch import bulk_history, history, hub
 from dqlite_py.etcd.watch.hub import WatchHub, WatchLimits
 from dqlite_py.lib.http.grpc.messages import LazilyEncodedMessage
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -45,6 +45,8 @@ def lower_limits(monkeypatch: pytest.MonkeyPatch, events: int = 8, size_bytes: i
     monkeypatch.setattr(history, "MAX_REVISION_EVENTS", events)
     monkeypatch.setattr(history, "MAX_REVISION_BYTES", size_bytes)
     monkeypatch.setattr(history, "MAX_INLINE_ROWS", 20)
+    monkeypatch.setattr(bulk_history, "MAX_REVISION_BYTES", size_bytes)
+    monkeypatch.setattr(bulk_history, "MAX_BULK_EVENTS", 5)
     monkeypatch.setattr(hub, "CHUNK_BYTES", 400)
     monkeypatch.setattr(hub, "MIN_LARGE_CHUNK_BYTES", 200)
 

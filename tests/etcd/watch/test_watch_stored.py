@@ -12,11 +12,12 @@ from dqlite_py.etcd.kv.machine import EtcdStateMachine
 from dqlite_py.etcd.kv.revision_scan import RowSpan
 from dqlite_py.etcd.kv.store import MAIN_REVISION_SHIFT, UNBOUNDED_ID
 from dqlite_py.etcd.watch import history
+from dqlite_py.etcd.watch.bulk_history import read_bulk_event_chunk
 from dqlite_py.etcd.watch.history import HistoryReader, WatchFilter, read_event_chunk, read_watched_chunk
 from dqlite_py.etcd.watch.hub import WatchHub, WatchLimits
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.fakes.single_etcd import SingleEtcd, op_put
+from tests.kit.fakes.single_etcd import SingleEtcd, op_delete, op_put
 from tests.kit.fakes.single_replica import SingleReplica
 from tests.kit.fakes.watching import WatchClient
 from tests.kit.simulation.loop import run_virtual
@@ -151,3 +152,25 @@ def test_an_entry_is_delivered_in_the_call_that_applies_it(key: bytes, statement
         await asyncio.gather(*tasks, return_exceptions=True)
 
     run_virtual(main)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_bulk_chunks_have_whole_revisions_of_the_same_events(seed: int) -> None:
+    rng, etcd, reader = random.Random(seed), SingleEtcd(), HistoryReader()
+    etcd.grant(7)
+    for _ in range(150):
+        keys = rng.sample([b"a", b"b", b"c" * 130, b"d", b"\xff"], rng.randint(1, 4))
+        value, lease = rng.randbytes(rng.choice([0, 1, 100, 127, 300, 5_000])), rng.choice([0, 7])
+        etcd.txn(success=[op_delete(key) if rng.random() < 0.3 else op_put(key, value, lease=lease) for key in keys])
+    last, session = etcd.machine.revision, etcd.replica.session
+    for wanted in (WatchFilter(b"a", b"d"), WatchFilter(b"\0", b"\0"), WatchFilter(b"b", b"\0")):
+        for max_bytes in (1, 2_000, 1 << 20):
+            first = 2
+            while first <= last:
+                count, data, end = read_bulk_event_chunk(session, reader, wanted, (first, last), max_bytes)
+                assert first < end <= last + 1
+                events = read_event_chunk(session, reader, wanted, (first, end - 1), 1 << 30, 0).events
+                assert (count, data) == (len(events), b"".join(field for _, _, field in events))
+                first = end
+    etcd.put(b"a", bytes(17_000))
+    assert read_bulk_event_chunk(session, reader, WatchFilter(b"a", b"d"), (2, last + 1), 1 << 20) is None

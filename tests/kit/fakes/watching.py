@@ -92,6 +92,9 @@ class FakeStore:
     def read_changed_keys(self, session: Any, first: int, last: int) -> list[tuple[int, bytes]]:
         return [(number, change.key) for number, change in self._rows(first, last)]
 
+    def read_events_in_bulk(self, *_: object) -> None:
+        """Decline, as SQLite does for unusual rows."""
+
     def read_events_by_id(self, session: Any, row_ids: list[int], prev_kv_floor: int) -> list[EncodedEvent]:
         changes = [self.all_changes[(number & (1 << MAIN_REVISION_SHIFT) - 1) >> 1] for number in row_ids]
         return [encoded(*row, prev_kv_floor) for row in zip(row_ids, changes, strict=True)]
