@@ -273,7 +273,7 @@ def test_a_transaction_may_span_lines_of_a_pipe(service: FakeSql, database: str)
 def test_discarded_writes_exit_with_code_1(service: FakeSql, database: str, last: str) -> None:
     script = ["BEGIN;", "DELETE FROM drink;", last.format(database)]
     for printed in (sql(service, database, *script), sql(service, database, typed="\n".join(script))):
-        assert (printed.returncode, "COMMIT" in printed.stderr) == (1, True)
+        assert (printed.returncode, "COMMIT" in printed.stderr, "ROLLBACK" in printed.stderr) == (1, True, True)
     assert sql(service, database, "-list", "SELECT count(*) FROM drink") == (0, "2\n", "")
     assert "unborn" not in sql(service, "-c", ".databases").stdout
 

@@ -106,7 +106,9 @@ def command(
         else:
             run_script(shell, batch_writes(split_input(read_lines_with_pause_markers(sys.stdin))))
         shell.create_pending_database()
-        shell.require_no_uncommitted_writes("the last transaction was rolled back, because it has no COMMIT")
+        shell.require_no_uncommitted_writes(
+            "the last transaction was still open, and was rolled back. End it with COMMIT, or a dry run with ROLLBACK"
+        )
     except ScriptAborted as error:
         raise explain_driver_error(error, targets[0]) from None
     finally:

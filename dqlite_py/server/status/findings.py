@@ -903,7 +903,7 @@ def _versions(now: ClusterView) -> Iterator[Finding]:
     if len(names_by_version) > 1:
         parts = "; ".join(f"{version} on {_joined(names)}" for version, names in names_by_version.items())
         can_roll = not any(now.is_too_old(member.ID) for member in now.members)
-        remedy = "finish the rolling upgrade (see docs/upgrading.md)" if can_roll else UPGRADE_ADVICE
+        remedy = "finish the upgrade or the rollback (see docs/upgrading.md)" if can_roll else UPGRADE_ADVICE
         yield Finding(f"members run different versions: {parts}", remedy, is_about_other_member=True)
 
 

@@ -109,7 +109,7 @@ class _Translator:
             tree = _parser.parse(pattern)
             translation = self._sequence(tree, tree.state.flags, is_last=True)
         except re.error as error:
-            raise ValueError(f"invalid pattern: {error}") from None
+            raise ValueError(f"invalid pattern: {error}. Use the syntax of Python's re") from None
         except RecursionError:
             raise ValueError("the pattern is nested too deeply") from None
         return self._prefix + translation

@@ -104,7 +104,7 @@ def test_a_search_agrees_with_python(pattern: str, text: str) -> None:
         (r"(a)\1", "aa", "backreferences"),
         (r"a*+", "a", "possessive"),
         (r"[[:alpha:]]", "a", "[:alpha:]"),
-        (r"\pL", "a", r"\p"),
+        (r"\pL", "a", r"\p at position 0. Use the syntax of Python's re"),
         (r"a{1001}", "a", "{m,n}"),
         (r"\w{500}", "中", "{m,n}"),
         pytest.param("(" * 5000 + ")" * 5000, "a", "nested", id="nesting"),
