@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 from typing import Final
 
-RELEASE: Final = "0.8.0.dev0"
+RELEASE: Final = "0.8.0"
 PREVIOUS_RELEASE: Final = "0.7.0"
 """The oldest release that can form a cluster with this one."""
 
