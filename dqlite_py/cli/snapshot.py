@@ -616,7 +616,7 @@ def _why_nothing_expired(
         limits += ["has one older than --max-age, apart from its newest"] * bool(policy.max_age_s)
         yield (
             f"Nothing was deleted, because no series {' or '.join(limits)}, or because --snapshot-history needs the "
-            "older ones. Each series is counted separately:"
+            "older ones; only --max-age shortens that archive. Each series is counted separately:"
         )
         for series, count in sorted(Counter(map(_series_label, selected)).items()):
             yield f"  {series}: {count}"

@@ -39,6 +39,15 @@ def test_prune_explains_nothing_if_it_deletes(tmp_path: Path, capsys: pytest.Cap
     assert capsys.readouterr() == ("deleted a-n1-7.zip\n", "")
 
 
+@pytest.mark.parametrize("fraction_s", [0.0, 0.0004, 0.0006])
+def test_prune_keeps_the_newest_snapshots_of_an_idle_cluster(tmp_path: Path, fraction_s: float) -> None:
+    paths = [tmp_path / f"a-n1-{unix_s}.zip" for unix_s in (1000, 1003, 1006)]
+    for number, path in enumerate(paths):
+        write_empty_snapshot(path, SnapshotOrigin("", CLUSTER, 10, 1, 1000 + 3 * number + fraction_s))
+    assert main(["snapshot", "prune", f"--dir={tmp_path}", "--retention=2"]) == 0
+    assert sorted(tmp_path.iterdir()) == paths[1:]
+
+
 @pytest.mark.parametrize(
     ("ages_days", "kept"),
     [([3, 9000, 1], [0, 1, 2]), ([40, 9000, 3, 9000, 1], [2, 3, 4]), ([400, 380, 365], [1, 2])],

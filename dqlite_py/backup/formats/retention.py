@@ -268,7 +268,8 @@ def prune_destination(
     is neither counted nor deleted. Only the limit on the age shortens an archive of ``--snapshot-history``.
     Ages are measured from the newest backup, unless ``now_s`` is earlier. Blocks; raises SnapshotRefused.
     """
-    now_s = min(now_s, max((one.backup_time_span().until_ms / 1000 for one in inventory.timelines.values()), default=0))
+    newest_ms = max((one.backup_time_span().until_ms for one in inventory.timelines.values()), default=0)
+    now_s = min(now_s, (newest_ms + 1) / 1000)  # that time is rounded, and its snapshot must not lie in the future
     by_age = replace(policy, max_count=0)
     for _, error in inventory.unreadable:
         if storage.is_io_failure(error) and not isinstance(error, storage.ObjectArchived):
