@@ -50,7 +50,7 @@ backups:
   destination: ""
   # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
   environmentSecret: ""
-  # The age public keys to which backups are encrypted.
+  # The age public keys to which backups are encrypted. [none] turns encryption off.
   recipients: []
   # If no member has data, restore the newest backup in the destination.
   autoRestore: false

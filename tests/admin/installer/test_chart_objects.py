@@ -348,6 +348,7 @@ def test_the_service_monitor_selects_only_the_service_with_the_metrics_port() ->
         ({"backups": {"schedule": "", "destination": "s3://b"}}, "backups.schedule"),
         ({"backups": {"autoRestore": True, "destination": "s3://b", "recipients": [RECIPIENT]}}, "identitySecret"),
         ({"backups": {"identitySecret": "age"}}, "backups.autoRestore"),
+        ({"backups": {"autoRestore": True, "destination": "s3://b", "identitySecret": "age"}}, "backups.recipients"),
         ({"tls": {"enabled": False, "existingSecret": "certificate"}}, "tls.enabled"),
         ({"tls": {"existingSecret": "certificate", "extraNames": ["db"]}}, "tls.extraNames"),
         ({"resetToMember": 3}, "resetToMember"),
@@ -358,6 +359,12 @@ def test_values_that_cannot_work_are_refused(values: dict[str, Any], named: str)
     done = template(values)
     assert done.returncode == 1
     assert named in done.stderr
+
+
+def test_plaintext_backups_are_restored_without_an_identity() -> None:
+    done = template({"backups": {"autoRestore": True, "destination": "s3://b", "recipients": ["none"]}})
+    assert done.returncode == 0, done.stderr
+    assert "--snapshot-recipients=none" in done.stdout
 
 
 @pytest.mark.parametrize("name", ["1st", "shop.eu", "s" * 43])
