@@ -121,6 +121,22 @@ def test_common_recipes_for_sqlite_files_work(service: FakeSql) -> None:
     engine.dispose()
 
 
+def test_an_abandoned_result_does_not_block_the_next_checkout(service: FakeSql) -> None:
+    engine = create_engine(service.url(f"alchemy{len(service.calls)}"), pool_size=2)
+    METADATA.create_all(engine)
+    with engine.connect() as other:
+        with engine.begin() as connection:
+            connection.execute(insert(DRINK), [{"name": "tea"}, {"name": "milk"}, {"name": "water"}])
+        with engine.connect() as connection:
+            abandoned = connection.execute(select(DRINK.c.name))
+            assert abandoned.fetchone() == ("tea",)
+        other.execute(insert(DRINK).values(name="juice"))
+        other.commit()
+        with engine.begin() as connection:
+            assert connection.execute(insert(DRINK).values(name="beer")).inserted_primary_key == (5,)
+    engine.dispose()
+
+
 def test_a_pooled_connection_returns_to_the_mode_that_a_listener_has_set(service: FakeSql) -> None:
     engine = create_engine(service.url(f"alchemy{len(service.calls)}"), pool_size=1)
     event.listen(engine, "connect", lambda connection, _: setattr(connection, "autocommit", False))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from sqlalchemy import URL, exc, pool
+from sqlalchemy import URL, Engine, event, exc, pool
 from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
@@ -57,6 +57,15 @@ class DqliteDialect(SQLiteDialect):
         """Return ``QueuePool``, SQLAlchemy's usual pool for networked databases."""
         del url
         return pool.QueuePool
+
+    @classmethod
+    def engine_created(cls, engine: Engine) -> None:
+        """Let no result of one checkout block the writes of the next, which cannot close it."""
+
+        @event.listens_for(engine, "checkin")
+        def forget_queries(dbapi_connection: Any, _: object) -> None:
+            if dbapi_connection is not None:  # None after an invalidation
+                dbapi_connection.session.queries.unfinished.clear()
 
     def create_connect_args(self, url: URL) -> Any:
         """Return the arguments for ``connect``: the same URL with the scheme ``dqlite``."""
