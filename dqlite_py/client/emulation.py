@@ -44,6 +44,8 @@ class Sqlite3Emulation:
     """
 
     is_atomic = True  # outside a transaction, a failing ``executemany`` or script commits nothing
+    # ``autocommit=False`` keeps a transaction open, so sqlite3 silently ignores every PRAGMA foreign_keys.
+    always_sets_foreign_keys = True
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -65,6 +67,8 @@ class Sqlite3Emulation:
         if mode is not True:
             self.transactional_mode = mode
         self._implicit_level = level if mode is None else None
+        sets_keys = mode is False and self.always_sets_foreign_keys
+        self.session.policy = self.session.policy._replace(sets_foreign_keys_in_transaction=sets_keys)
         self._begin_sql = "BEGIN" if level in {None, "DEFERRED", "SERIALIZABLE"} else f"BEGIN {level}"
         self.session.queries.tracks_reads = self._implicit_level == "SERIALIZABLE"
         if not self.session.queries.tracks_reads:
@@ -173,9 +177,9 @@ class Sqlite3Emulation:
         analysis, batches = analyze(sql), ITERATING.get()
         if batches:
             await self.flush_batches(controls_transaction=analysis.verb in CONTROL_VERBS)
-        if self._implicit_level is None:
-            if self.mode is False and analysis.verb not in _ENDING_VERBS:
-                await self._reopen_after_failed_commit()
+        if self.mode is False and analysis.verb not in _ENDING_VERBS:
+            rows = await self._execute_in_open_transaction(analysis, values, consistency)
+        elif self._implicit_level is None:
             rows = await self._execute(analysis, values, consistency)
         elif analysis.is_plain_write and self._begins_transaction(analysis):
             rows = await self._execute_and_begin(analysis, values)
@@ -184,6 +188,17 @@ class Sqlite3Emulation:
         for batch in batches:
             batch.hold_unfinished_queries()
         return rows
+
+    async def _execute_in_open_transaction(
+        self, analysis: Analysis, values: ParameterValues, consistency: str | None
+    ) -> ResultSet:
+        await self._reopen_after_failed_commit()
+        try:
+            return await self._execute(analysis, values, consistency)
+        except exceptions.Error as error:
+            if str(error).endswith(("within a transaction", "outside a transaction")):  # the first text is SQLite's
+                error.add_note("autocommit=False keeps a transaction open. Omit autocommit to run this statement.")
+            raise
 
     async def _execute_and_begin(self, analysis: Analysis, values: ParameterValues) -> ResultSet:
         self.session.require_usable()

@@ -415,6 +415,31 @@ def test_unsupported_local_features_suggest_an_alternative(driver: Driver, conne
     assert connection.total_changes == 2
 
 
+def test_foreign_keys_can_be_set_although_a_transaction_is_always_open(driver: Driver) -> None:
+    if driver.kind == "sqlite3":
+        not_applicable("sqlite3 ignores the pragma")
+    connection = driver.connect(autocommit=False)
+    connection.execute("PRAGMA foreign_keys = ON")
+    connection.execute("CREATE TABLE parent (id INTEGER PRIMARY KEY)")
+    connection.execute("CREATE TABLE child (id REFERENCES parent ON DELETE CASCADE)")
+    with pytest.raises(driver.module.IntegrityError):
+        connection.execute("INSERT INTO child VALUES (1)")
+    connection.executescript("INSERT INTO parent VALUES (1); INSERT INTO child VALUES (1)")
+    connection.commit()
+    connection.execute("PRAGMA foreign_keys = OFF")
+    connection.execute("DROP TABLE parent")
+    connection.commit()
+    assert first_row(connection, "SELECT count(*) FROM child") == (1,)
+
+
+@pytest.mark.parametrize("sql", ["BEGIN IMMEDIATE", "PRAGMA change_log = OFF"])
+def test_an_error_names_the_setting_that_keeps_a_transaction_open(driver: Driver, sql: str) -> None:
+    if driver.kind == "sqlite3":
+        not_applicable("sqlite3 adds no note")
+    with pytest.raises(driver.module.Error, match="Omit autocommit"):
+        driver.connect(autocommit=False).execute(sql)
+
+
 def test_factory_creates_a_connection_subclass(driver: Driver) -> None:
     if driver.kind == "asyncio":
         not_applicable("aconnect() makes its own")

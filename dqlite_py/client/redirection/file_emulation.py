@@ -28,6 +28,7 @@ class FileEmulation(Sqlite3Emulation):
     """Runs the statements of a redirected connection as ``sqlite3`` would run them on the file ``path``."""
 
     is_atomic = False
+    always_sets_foreign_keys = False
 
     def __init__(self, session: Session, path: str) -> None:
         super().__init__(session)

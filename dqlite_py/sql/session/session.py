@@ -62,6 +62,8 @@ class Policy(NamedTuple):
     inner_savepoint_requests_write_lock: bool = False
     # If true, a BEGIN after a plain BEGIN succeeds. It takes the write lock if it is IMMEDIATE or follows a read.
     inner_begin_takes_write_lock: bool = False
+    # If true, PRAGMA foreign_keys takes effect inside a transaction too.
+    sets_foreign_keys_in_transaction: bool = False
     # If true, each query after a plain BEGIN reads the newest state in which the earlier reads still hold.
     advances_snapshots: bool = False
     # If false, the leader stores no idempotency record, and a lost transaction is not replayed. The
@@ -321,7 +323,8 @@ class Session:
     def _run_local_pragma(self, pragma: Pragma) -> ResultSet | None:
         """Run a pragma, or return None if it needs a server. Warn if it has no effect."""
         if self.session_state.stores(pragma):
-            return self.session_state.run_pragma(pragma, in_transaction=self._in_sqlite_transaction)
+            in_transaction = self._in_sqlite_transaction and not self.policy.sets_foreign_keys_in_transaction
+            return self.session_state.run_pragma(pragma, in_transaction=in_transaction)
         if pragma.is_deferral and self.state is not _WRITING:
             return self.session_state.run_deferral(pragma)
         if pragma.is_ignored:

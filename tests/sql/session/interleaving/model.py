@@ -174,6 +174,9 @@ class ModelConnection:
         is_foreign_keys = step.kind == "pragma" and re.search(r"\bforeign_keys", step.sql, re.IGNORECASE)
         if self._early and self.in_transaction and (step.kind == "begin" or is_foreign_keys):
             return self._early.run(step, self.sqlite)
+        if is_foreign_keys and self._is_driver and self.settings.level == "ALWAYS":
+            self._tally.accept(Accepted.FOREIGN_KEYS)
+            return EarlyTransaction().run(step, self.sqlite)
         is_emulated = self.settings.level == "ALWAYS" and not HAS_AUTOCOMMIT
         if step.kind in ("commit", "rollback"):
             if step.sql and not self.in_transaction and self._is_driver:
