@@ -44,7 +44,7 @@ class Sqlite3Emulation:
     """
 
     is_atomic = True  # outside a transaction, a failing ``executemany`` or script commits nothing
-    # ``autocommit=False`` keeps a transaction open, so sqlite3 silently ignores every PRAGMA foreign_keys.
+    # Whether PRAGMA foreign_keys takes effect under ``autocommit=False``, where sqlite3 silently ignores it.
     always_sets_foreign_keys = True
 
     def __init__(self, session: Session) -> None:
