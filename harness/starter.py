@@ -135,8 +135,6 @@ def _starter() -> ForkServer:
 
 
 def _can_fork(command: Sequence[str], environment: Mapping[str, str]) -> bool:
-    if not hasattr(os, "pidfd_open"):  # builds of Python for old kernels lack it, such as conda-forge's
-        return False
     if environment.get("KIT_STARTS") != "forked" or list(command[: len(PROGRAM)]) != PROGRAM:
         return False
     return not any(one.startswith(FRESH_INTERPRETER_VARIABLES) for one in environment)
@@ -144,32 +142,42 @@ def _can_fork(command: Sequence[str], environment: Mapping[str, str]) -> bool:
 
 def _serve(requests: socket.socket) -> None:
     """Fork a server for each request, and send each exit code to its requester."""
-    running: dict[int, tuple[int, socket.socket]] = {}  # by pidfd
+    running: dict[int, socket.socket] = {}  # the exit socket of each pid
+    # A pidfd would be simpler, but some builds of Python lack it, such as conda-forge's.
+    exits, wakeup = os.pipe2(os.O_NONBLOCK)
+    signal.set_wakeup_fd(wakeup)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
     while True:
-        for ready in select.select([requests, *running], [], [])[0]:
-            if ready is not requests:
-                pid, exit_socket = running.pop(ready)
-                code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-                os.close(ready)
-                with exit_socket, suppress(OSError):
-                    exit_socket.send(str(code).encode())
-                continue
-            request, files, _, _ = socket.recv_fds(requests, MAX_REQUEST_BYTES, 2)
-            if not request:
-                return
-            log, exit_descriptor = files
-            pid = os.fork()
-            if not pid:
-                for one in (requests, *(exit_socket for _, exit_socket in running.values())):
-                    one.detach()
-                _run_server(*json.loads(request), log)
-            os.close(log)
-            running[os.pidfd_open(pid)] = pid, socket.socket(fileno=exit_descriptor)
-            requests.send(str(pid).encode())
+        if exits in select.select([requests, exits], [], [])[0]:
+            os.read(exits, OPEN_FILES)
+            _report_exits(running)
+            continue
+        request, files, _, _ = socket.recv_fds(requests, MAX_REQUEST_BYTES, 2)
+        if not request:
+            return
+        log, exit_descriptor = files
+        pid = os.fork()
+        if not pid:
+            for one in (requests, *running.values()):
+                one.detach()
+            _run_server(*json.loads(request), log)
+        os.close(log)
+        running[pid] = socket.socket(fileno=exit_descriptor)
+        requests.send(str(pid).encode())
+
+
+def _report_exits(running: dict[int, socket.socket]) -> None:
+    for pid in list(running):
+        exited, status = os.waitpid(pid, os.WNOHANG)
+        if exited:
+            with running.pop(pid) as exit_socket, suppress(OSError):  # its requester may be gone
+                exit_socket.send(str(os.waitstatus_to_exitcode(status)).encode())
 
 
 def _run_server(arguments: list[str], environment: dict[str, str], log: int) -> NoReturn:
     """Run the server with this command line in the forked child."""
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.environ.clear()
     os.environ.update(environment)
     for old, new in ((os.open(os.devnull, os.O_RDONLY), 0), (log, 1), (log, 2)):

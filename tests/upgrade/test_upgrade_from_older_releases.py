@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Sequence
 from contextlib import closing
@@ -20,6 +21,7 @@ from tests.kit.check import check
 from tests.kit.clients.scraping import scrape
 from tests.kit.clients.sql_client import SqlClient
 from tests.kit.clients.workload import assert_same_hash
+from tests.kit.requirements import Requirement, requires
 from tests.upgrade.sample_data import QUICK, join_as_witness, read_everything, write_everything
 
 pytestmark = pytest.mark.process
@@ -30,6 +32,7 @@ NEWEST_REFUSED = COMMITS[-2]
 RELEASES = [
     one if one in (FIRST, NEWEST_REFUSED) else pytest.param(one, marks=pytest.mark.long) for one in COMMITS[:-1]
 ]
+MEMFD = Requirement("memfd", lambda: None if hasattr(os, "memfd_create") else "this Python lacks os.memfd_create")
 CATCH_UP_ENTRIES = 20
 SHORT_LOG = Options(extra=(*QUICK.extra, "--snapshot-count=20", f"--snapshot-catchup-entries={CATCH_UP_ENTRIES}"))
 
@@ -104,6 +107,7 @@ def test_members_with_unequal_logs_are_stopped_and_upgraded_together(commit: str
 
 
 def test_a_witness_is_upgraded_together_with_its_servers() -> None:
+    requires(MEMFD)  # for the old release's witness
     with Cluster(released_server(SECOND), options=QUICK) as cluster:
         first, _, witness = cluster.members
         join_as_witness(cluster, witness)

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from pathlib import Path
 
 import pytest
 
 from harness import starter
-from tests.kit.requirements import Requirement, requires
 
 pytestmark = pytest.mark.process
-PIDFD = Requirement("pidfd", lambda: None if hasattr(os, "pidfd_open") else "this Python lacks os.pidfd_open")
 
 
 @pytest.mark.core
 def test_a_forked_server_has_output_signals_and_an_exit_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    requires(PIDFD)
     monkeypatch.setenv("KIT_STARTS", "forked")
     for name in ("PYTHONPATH", "PYTHONHASHSEED", "COVERAGE_PROCESS_START"):
         monkeypatch.delenv(name, raising=False)
