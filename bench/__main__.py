@@ -504,7 +504,9 @@ def run_profile(arguments: argparse.Namespace) -> int:
 
 def run_calls(arguments: argparse.Namespace) -> int:
     if arguments.check:
-        return check_call_budget(arguments.way)
+        return check_call_budget(arguments.way, with_batches=not arguments.no_batches)
+    if arguments.no_batches:
+        raise CannotMeasure("--no-batches needs --check")
     if arguments.record:
         with traced_cluster() as site:
             record_budget(site, arguments.repetitions)
@@ -513,11 +515,12 @@ def run_calls(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def check_call_budget(only: str) -> int:
+def check_call_budget(only: str, *, with_batches: bool) -> int:
     """Compare all kinds of request, or ``only`` one, with their committed counts, and return the exit code."""
     budget = load_budget()
     with traced_cluster() as site:
-        checked = [find_rises(site, way, budget) for way in site.ways() if only in {"", way.name}]
+        ways = (way for way in site.ways() if only in {"", way.name} and (with_batches or way.concurrent_requests == 1))
+        checked = [find_rises(site, way, budget) for way in ways]
     rises = [rise for found in checked for rise in found]
     print("\n".join(rises) or f"{len(checked)} kinds of request are within their committed counts")
     return 1 if rises or not checked else 0
@@ -740,6 +743,7 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.set_defaults(command=run_calls)
     subparser.add_argument("--way", default="", help="list or check the calls of one request path, such as put")
     subparser.add_argument("--repetitions", type=int, default=REPETITIONS)
+    subparser.add_argument("--no-batches", action="store_true", help="check only the counts that need no idle cores")
     budget = subparser.add_mutually_exclusive_group()
     budget.add_argument("--check", action="store_true", help="fail if a count is 5 %% above call_budget.csv")
     budget.add_argument("--record", action="store_true", help="write the counts of all paths to call_budget.csv")

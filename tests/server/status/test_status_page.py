@@ -226,20 +226,31 @@ def test_the_columns_of_a_very_wide_table_are_truncated(server: ServerProcess) -
     assert [shown["rows"][0]["cells"][at][:2] for at in (0, 599)] == [["integer", "1"], ["text", "last"]]
 
 
+def notes_of_healthy_status(capsys, *options: str) -> str:
+    """Wait until ``status`` succeeds. On a busy machine, a member may report a slow disk or too little CPU time."""
+
+    def is_healthy() -> bool:
+        capsys.readouterr()
+        return main(["status", *options]) == 0
+
+    eventually(is_healthy, "status succeeds")
+    return capsys.readouterr().err
+
+
 def test_a_full_database_is_reported_until_the_remedy_is_applied(server: ServerProcess, capsys) -> None:
     endpoint = f"--endpoints={server.address.client}"
     with dqlite_py.connect(f"dqlite://{server.address.client}/tenant?create=true", autocommit=True) as connection:
         connection.execute("CREATE TABLE item AS SELECT zeroblob(200000)")
         assert main(["sql", endpoint, "-c", ".quota tenant 100000"]) == 0
-        assert main(["status", "--cluster", endpoint]) == 0
-        assert "tenant (" in capsys.readouterr().err
-        (finding,) = eventually(lambda: request_json(server, "now")[1]["findings"], "the page reports it")
-        assert ".quota" in finding["remedy"]
+        assert "tenant (" in notes_of_healthy_status(capsys, "--cluster", endpoint)
+        eventually(
+            lambda: [".quota" in one["remedy"] for one in request_json(server, "now")[1]["findings"]] == [True],
+            "the page reports it, and nothing else",
+        )
         assert "tenant" not in page(server, "/status/now")[1]
         connection.execute("DELETE FROM item")
         connection.execute("VACUUM")
-    assert main(["status", endpoint]) == 0
-    assert capsys.readouterr().err == ""
+    assert notes_of_healthy_status(capsys, endpoint) == ""
 
 
 def test_users_see_only_the_keys_that_they_may_read(server: ServerProcess, capsys) -> None:

@@ -32,20 +32,28 @@ main()
 """
 
 
-def check(*program: str, way: str = "") -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, *program, "calls", "--check", "--way", way]
+def check(*options: str, program: tuple[str, ...] = ("-m", "bench")) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, *program, "calls", "--check", *options]
     return subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=540)
 
 
 @pytest.mark.core
 @pytest.mark.timeout(600)
-def test_no_request_exceeds_its_committed_counts() -> None:
-    done = check("-m", "bench")
+def test_no_single_request_exceeds_its_committed_counts() -> None:
+    done = check("--no-batches")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "15 kinds of request are within" in done.stdout
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_no_request_exceeds_its_committed_counts_on_idle_cores() -> None:
+    done = check()
     assert done.returncode == 0, done.stdout + done.stderr
     assert "19 kinds of request are within" in done.stdout
 
 
 @pytest.mark.timeout(600)
 def test_a_few_dozen_more_calls_fail_the_check() -> None:
-    done = check("-c", WITH_MORE_CALLS, way="insert")
+    done = check("--way=insert", program=("-c", WITH_MORE_CALLS))
     assert (done.returncode, done.stdout.partition(" rose")[0]) == (1, "insert, leader: service"), done.stderr
