@@ -269,7 +269,9 @@ class Nemesis:
         others = self._others(victim)
         if any(other.is_damaged for other in others):
             return True
-        if self.world.disk_capacity_bytes:  # a member that needs a snapshot overwrites its files
+        # A member that needs a snapshot has no current copy. On a small disk it overwrites its files, and a
+        # single voter is the only member that could send that snapshot.
+        if self.world.disk_capacity_bytes or sum(not one.is_learner for one in self.world.newest_view()) == 1:
             return not any(other.replica.applied_index + 1 >= victim.first_index for other in others if other.hosted)
         return not others
 

@@ -38,7 +38,7 @@ def test_a_seed_reproduces_the_same_run(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(200, 220))
 @pytest.mark.parametrize("aged", [True, False], ids=["aged", "young"])
-@pytest.mark.regression_seeds(215)
+@pytest.mark.regression_seeds(201, 215)
 def test_no_invariant_breaks_in_long_runs(tmp_path: Path, seed: int, aged: bool) -> None:
     run(seed, tmp_path / "run", 60.0, 2000, aged)
 
