@@ -43,6 +43,7 @@ START_S: Final = 60.0
 CLIENT: Final = "client"
 WITH_AUTHENTICATION: Final = "-with-auth"
 _HANDOFF: Final = "ThreadWorker.start"
+_COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>")  # they are calls only on Python 3.11
 _PERIODIC_THREAD: Final = "sql-watchdog"
 _LOGIN: Final = Login("app", "password")
 _FLAGS: Final = {"heartbeat-interval": 300, "election-timeout": 3000, "bcrypt-cost": 4}
@@ -128,6 +129,8 @@ class CallRecorder:
     def _on_profile_event(self, frame: FrameType, event: str, _argument: Any) -> None:
         file = frame.f_code.co_filename
         if event != "call" or PRODUCT not in file or GENERATED in file or (way := self._current_trace()) is None:
+            return
+        if frame.f_code.co_name in _COMPREHENSIONS:
             return
         depth, caller = _depth(frame)
         way.calls.append((depth, _relative_path(file), frame.f_code.co_qualname))
