@@ -149,7 +149,7 @@ def _serve(requests: socket.socket) -> None:
     signal.signal(signal.SIGCHLD, lambda *_: None)
     while True:
         if exits in select.select([requests, exits], [], [])[0]:
-            os.read(exits, OPEN_FILES)
+            os.read(exits, select.PIPE_BUF)
             _report_exits(running)
             continue
         request, files, _, _ = socket.recv_fds(requests, MAX_REQUEST_BYTES, 2)

@@ -19,7 +19,7 @@ from tests.kit.clients.workload import Writers, assert_same_hash, assert_writes_
 
 pytestmark = pytest.mark.process
 
-# 30 MiB on Python 3.11. The same imports take 2 MB more on 3.13, and 4 MB more on 3.14.
+# 30 MiB on Python 3.11. The same imports take 2 MB more on 3.13, and 3.5 MB more on 3.14.
 RSS_MAX_MB = {11: 31.4, 12: 31.4, 13: 33.4}.get(sys.version_info.minor, 35.4)
 
 
