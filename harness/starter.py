@@ -18,6 +18,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Final, NoReturn
@@ -180,6 +181,7 @@ def _run_server(arguments: list[str], environment: dict[str, str], log: int) -> 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.environ.clear()
     os.environ.update(environment)
+    time.tzset()  # the C library has kept the fork server's zone
     for old, new in ((os.open(os.devnull, os.O_RDONLY), 0), (log, 1), (log, 2)):
         os.dup2(old, new)
     os.closerange(3, OPEN_FILES)
