@@ -18,8 +18,10 @@ from sqlalchemy import (
     Table,
     create_engine,
     event,
+    exc,
     insert,
     inspect,
+    pool,
     select,
     text,
 )
@@ -135,6 +137,25 @@ def test_an_abandoned_result_does_not_block_the_next_checkout(service: FakeSql) 
         with engine.begin() as connection:
             assert connection.execute(insert(DRINK).values(name="beer")).inserted_primary_key == (5,)
     engine.dispose()
+
+
+@pytest.mark.parametrize("sharing", [pool.StaticPool, pool.SingletonThreadPool])
+def test_a_loop_on_a_shared_connection_overwrites_no_unseen_change(service: FakeSql, sharing: type[pool.Pool]) -> None:
+    url = service.url(f"alchemy{len(service.calls)}")
+    shared, other = create_engine(url, poolclass=sharing), create_engine(url)
+    METADATA.create_all(other)
+    with other.begin() as connection:
+        connection.execute(insert(DRINK), [{"name": "tea"}, {"name": "milk"}, {"name": "water"}])
+    with shared.connect() as looping:
+        names = looping.execute(select(DRINK.c.name))
+        assert names.fetchone() == ("tea",)
+        shared.connect().close()
+        with other.begin() as connection:
+            connection.execute(DRINK.update().values(name=DRINK.c.name + "s"))
+        with pytest.raises(exc.OperationalError, match="unfinished query"):
+            looping.execute(DRINK.update().where(DRINK.c.id == 1).values(name="tea!"))
+    shared.dispose()
+    other.dispose()
 
 
 def test_a_pooled_connection_returns_to_the_mode_that_a_listener_has_set(service: FakeSql) -> None:

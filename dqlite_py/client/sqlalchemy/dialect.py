@@ -61,6 +61,8 @@ class DqliteDialect(SQLiteDialect):
     @classmethod
     def engine_created(cls, engine: Engine) -> None:
         """Let no result of one checkout block the writes of the next, which cannot close it."""
+        if isinstance(engine.pool, pool.StaticPool | pool.SingletonThreadPool):
+            return  # their checkouts overlap on one connection, so its queries may still be in use
 
         @event.listens_for(engine, "checkin")
         def forget_queries(dbapi_connection: Any, _: object) -> None:
