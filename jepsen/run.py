@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import compileall
 import json
 import math
 import os
@@ -160,8 +159,6 @@ class Run:
         joins = kind.needs.released or kind.needs.loses_writes or kind.needs.read_replica or options.aged
         together = options.seed % 2 == 1 and not joins
         lowered = self._workload.lowered_limits
-        # Members write no bytecode, so each start would otherwise compile the program.
-        compileall.compile_dir(REPOSITORY / "dqlite_py", quiet=2)
         server = find_product(options.product, options.fault, together=together, lowered=lowered, seed=options.seed)
         network = choose_network(self._ledger, loopback=options.loopback)
         members = Path(tempfile.mkdtemp(prefix="jepsen-"))

@@ -6,6 +6,7 @@ bug in a checker.
 
 from __future__ import annotations
 
+import compileall
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -73,6 +74,8 @@ class PatchedDqlite(Dqlite):
 
 
 def _dqlite(name: str, server: Dqlite, program: Sequence[str]) -> SystemUnderTest:
+    # Members write no bytecode, so each start and each lazy import would otherwise compile modules.
+    compileall.compile_dir(REPOSITORY / "dqlite_py", quiet=2)
     # Clients reach the members' namespaces without a login. Releases that lack the flag tolerate its variable.
     environment = {"PYTHONDONTWRITEBYTECODE": "1", "DQLITE_PY_ALLOW_ANONYMOUS": "true"}
     return SystemUnderTest(

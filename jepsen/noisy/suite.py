@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import compileall
 import json
 import os
 import tempfile
@@ -14,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from harness import REPOSITORY
 from harness.etcd_client import RpcFailed
 from harness.ledger import ResourceLedger
 from jepsen.checkers.set_full import check_sets
@@ -87,8 +85,6 @@ def execute(options: Options, progress: Callable[[str], None]) -> dict[str, Any]
     directory.mkdir(parents=True, exist_ok=True)
     for name in (OUTCOME_FILE, *(f"{load}.jsonl" for load in LOADS)):
         (directory / name).unlink(missing_ok=True)
-    # As in an installation; otherwise a lazy import would compile a module on the event loop.
-    compileall.compile_dir(REPOSITORY / "dqlite_py", quiet=2)
     with closing(ResourceLedger.claim()) as ledger:
         suite = Suite(options, directory, ledger, progress)
         suite.run()
