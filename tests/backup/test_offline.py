@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import random
-from contextlib import closing
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -19,16 +23,37 @@ from dqlite_py.raft import HardState
 from dqlite_py.replica.journal import manifest as manifests
 from dqlite_py.replica.journal.log_writer import AppendBatch
 from dqlite_py.replica.journal.raft_storage import RaftStorage
+from harness import released
 from harness.etcd_client import RpcFailed
 from harness.mixed_versions import released_server
 from harness.processes import Cluster
 from harness.products import Dqlite, Options
 from harness.released import FIRST, SECOND, THIRD
-from tests.backup.connections import database
 
 pytestmark = pytest.mark.process
 LONG = pytest.mark.long
 WARNING_PREFIX = "dqlite-py: "
+INSERTER = """
+import sys, dqlite_py
+app = dqlite_py.connect(sys.argv[1], create=True, autocommit=True)
+app.execute("CREATE TABLE t(value)")
+for line in sys.stdin:
+    print(app.execute("INSERT INTO t VALUES(?)", (bytes.fromhex(line),)).rowcount, flush=True)
+"""
+
+
+@contextmanager
+def inserter(cluster: Cluster, release: str) -> Iterator[Callable[[bytes], None]]:
+    """Yield a function that adds a row to ``app.t`` with the driver of the cluster's release."""
+    command = [sys.executable, "-c", INSERTER, f"dqlite://{cluster.endpoints[0]}/app"]
+    environment = {**os.environ, **(released.environment(release) if release else {})}
+    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as driver:
+
+        def insert(value: bytes) -> None:
+            print(value.hex(), file=driver.stdin, flush=True)
+            assert driver.stdout.readline() == "1\n"
+
+        yield insert
 
 
 def files_of(directory: Path) -> dict[Path, tuple[int, bytes]]:
@@ -61,11 +86,10 @@ def test_a_stopped_member_gives_a_snapshot_and_stays_unchanged(
         member = cluster.start().members[0]
         data = member.address.data_dir
         values = [rng.randbytes(rng.randrange(1, 9000)) for _ in range(rng.randrange(5, 60))]
-        with closing(database(cluster, "app", create=True, autocommit=True)) as app:
-            app.execute("CREATE TABLE t(value)")
+        with inserter(cluster, release) as insert:
             for number, value in enumerate(values):
                 member.client.put(b"%03d" % number, value)
-                app.execute("INSERT INTO t VALUES(?)", (value,))
+                insert(value)
         with pytest.raises(DataDirInUse):
             offline.save_offline_snapshot(str(data), path)
         if size == 1:
@@ -99,10 +123,9 @@ def test_the_snapshot_of_every_member_has_the_writes_that_it_served(
     values = [rng.randbytes(rng.randrange(1, 9000)) for _ in range(rng.randrange(1, 25))]
     with Cluster(released_server(release) if release else Dqlite(), size) as cluster:
         members = cluster.start().members
-        with closing(database(cluster, "app", create=True, autocommit=True)) as app:
-            app.execute("CREATE TABLE t(value)")
+        with inserter(cluster, release) as insert:
             for number, value in enumerate(values):
-                app.execute("INSERT INTO t VALUES(?)", (value,))
+                insert(value)
                 rng.choice(members).client.put(b"%03d" % number, value)
         for member in members:
             assert member.client.get(b"%03d" % (len(values) - 1)) == values[-1]
