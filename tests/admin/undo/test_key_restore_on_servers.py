@@ -16,6 +16,7 @@ from grpc import StatusCode
 
 from dqlite_py.admin import service_backups
 from dqlite_py.admin.remote.rpc import ServerCallFailed, ServerConnection
+from dqlite_py.backup.storage import s3_client
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.restore_pb2 import RestoreKeysRequest
 from harness.bucket import BUCKET, BucketServer, why_no_bucket
@@ -139,6 +140,7 @@ def test_keys_return_from_an_encrypted_snapshot_in_a_bucket(tmp_path, monkeypatc
         assert "--identity" in run_snapshot("restore", "--prefix=a/", *words).stderr.splitlines()[-1]
         refusal = run_restore(capsys, "--prefix=a/", f"--identity={tmp_path / 'identity'}", *words)
         run_printed(capsys, *refusal.commands)
+        s3_client.close_idle_connections()
         assert values(client) == {b"a/1": b"saved"}
 
 
