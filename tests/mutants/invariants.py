@@ -153,7 +153,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
     ),
-    "journal": (
+    "replica/journal": (
         Invariant(
             "Everything for which `write` has returned survives any crash.",
             (
@@ -339,7 +339,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant("All members start from identical bytes", ("test_the_initial_image_never_changes",)),
     ),
-    "sqlite": (
+    "replica/sqlite": (
         Invariant(
             "No SQL runs before the replay is done",
             ("test_no_sql_runs_before_the_replay_is_done",),
