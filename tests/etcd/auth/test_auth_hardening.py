@@ -348,7 +348,8 @@ def test_a_browser_writes_only_from_the_servers_own_origin(open_server: ServerPr
             browser.visit(f"http://{page}/version")
             browser.wait(f"location.host == '{page}' && document.readyState == 'complete'")
             filled = script.replace("URL", f"'http://{endpoint}/v3/kv/put'")
-            assert browser.run(filled.replace("BODY", repr(json.dumps(put_request(key))))) == ["fulfilled"] * 2
+            plain, preflighted = browser.run(filled.replace("BODY", repr(json.dumps(put_request(key)))))
+            assert (plain, preflighted) == ("fulfilled", "fulfilled" if key == "own" else "rejected")
     assert [exists(open_server, key) for key in pages] == [False, True]
 
 
