@@ -86,8 +86,9 @@ def test_a_silent_function_loses_the_write_lock_and_the_reader_thread(cluster, u
         for query in queries:
             with pytest.raises(dqlite_py.OperationalError, match="function f did not return within 10 s"):
                 query.result()
-        assert write.result() == ROWS  # the driver has replayed it with the late result
-        assert other.execute("SELECT * FROM copy").fetchall() == ROWS
+        with pytest.raises(dqlite_py.OperationalError, match="nothing was committed: another writer got its lock"):
+            write.result()
+        assert other.execute("SELECT * FROM copy").fetchall() == []
 
 
 def test_a_server_stops_cleanly_while_a_function_runs(cluster, url):

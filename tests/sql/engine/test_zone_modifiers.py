@@ -1,8 +1,7 @@
-"""A client in another time zone is refused exactly the statements whose effect in sqlite3 depends on the zone."""
+"""A client in another time zone is refused exactly the statements whose effect in SQLite depends on the zone."""
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -116,9 +115,10 @@ def run(connection: apsw.Connection, sql: str, *runs: Any, state: ConnectionStat
     return CollectingRunner(connection, is_late=never_late, state=state).run(sql, runs).rows
 
 
-def effect_in_sqlite3(zone: str, sql: str, values: Any) -> list[Any]:
-    with in_zone(zone), closing(sqlite3.connect(":memory:")) as reference:
-        reference.executescript(";".join(SCHEMA))
+def effect_in_sqlite(zone: str, sql: str, values: Any) -> list[Any]:
+    # The server's SQLite is the reference, because older versions apply 'utc' to 'now' too.
+    with in_zone(zone), closing(apsw.Connection(":memory:")) as reference:
+        reference.execute(";".join(SCHEMA))
         return [reference.execute(sql, values).fetchall(), *(reference.execute(one).fetchall() for one in ROWS)]
 
 
@@ -132,8 +132,8 @@ def assert_refused(connection: apsw.Connection, sql: str, *runs: Any) -> None:
 def test_a_statement_that_depends_on_the_zone_runs_only_in_the_servers_zone(
     server: apsw.Connection, sql: str, values: Any
 ) -> None:
-    expected = effect_in_sqlite3(BERLIN, sql, values)
-    assert expected != effect_in_sqlite3(TOKYO, sql, values)
+    expected = effect_in_sqlite(BERLIN, sql, values)
+    assert expected != effect_in_sqlite(TOKYO, sql, values)
     assert_refused(server, sql, values)
     rows = run(server, sql, values, state=ConnectionState(time_zone=local_zone_checksum()))
     assert [rows, *(run(server, one) for one in ROWS)] == expected
@@ -143,7 +143,7 @@ def test_a_statement_that_depends_on_the_zone_runs_only_in_the_servers_zone(
 @pytest.mark.parametrize(("sql", "values"), ZONE_INDEPENDENT)
 def test_other_statements_have_the_clients_result(server: apsw.Connection, sql: str, values: Any) -> None:
     effect = [run(server, sql, values), *(run(server, one) for one in ROWS)]
-    assert effect == effect_in_sqlite3(TOKYO, sql, values) == effect_in_sqlite3(UTC, sql, values)
+    assert effect == effect_in_sqlite(TOKYO, sql, values) == effect_in_sqlite(UTC, sql, values)
 
 
 def test_a_client_without_a_zone_gets_only_one_that_the_operator_has_set(
