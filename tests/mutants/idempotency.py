@@ -80,8 +80,8 @@ MUTANTS: Final = (
     Mutant(
         name="retry-is-sent-under-a-new-key",
         within="_to_driver_error",
-        old="return exceptions.outcome_unknown_error(text)",
-        new="return exceptions.outcome_unknown_error(text).with_reason(failure.reason)",
+        old="may_have_run",
+        new="may_have_run and failure.reason != Reason.KEY_FORGOTTEN",
         slip="a refused key seems to mean that nothing has happened",
         breaks="a request takes effect once under its key",
         chosen_from="code",
