@@ -48,7 +48,7 @@
 {{- if .autoRestore }}
 {{- if not .destination }}
 {{- fail "backups.autoRestore needs a backups.destination that outlives the members' volumes" }}
-{{- else if and (without .recipients "none") (not .identitySecret) }}
+{{- else if and (without (.recipients | default list) "none") (not .identitySecret) }}
 {{- fail "backups.autoRestore needs backups.identitySecret to decrypt the backups" }}
 {{- else if and .identitySecret (not .recipients) }}
 {{- fail "backups.identitySecret needs backups.recipients: list the public keys, or set [none] for plaintext backups" }}

@@ -367,6 +367,12 @@ def test_plaintext_backups_are_restored_without_an_identity() -> None:
     assert "--snapshot-recipients=none" in done.stdout
 
 
+def test_a_blank_list_of_recipients_means_the_default() -> None:
+    done = template({"backups": {"autoRestore": True, "destination": "s3://b", "recipients": None}})
+    assert done.returncode == 0, done.stderr
+    assert "--snapshot-recipients" not in done.stdout
+
+
 @pytest.mark.parametrize("name", ["1st", "shop.eu", "s" * 43])
 def test_a_release_name_that_cannot_name_its_objects_is_refused(name: str) -> None:
     done = template({}, name)
