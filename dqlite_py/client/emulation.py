@@ -46,6 +46,8 @@ class Sqlite3Emulation:
     is_atomic = True  # outside a transaction, a failing ``executemany`` or script commits nothing
     # Whether PRAGMA foreign_keys takes effect under ``autocommit=False``, where sqlite3 silently ignores it.
     always_sets_foreign_keys = True
+    # The states from which ``autocommit=False`` begins a transaction before the next statement.
+    reopened_states = frozenset((State.COMMIT_FAILED, State.IDLE))
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -140,9 +142,9 @@ class Sqlite3Emulation:
         if verb == "COMMIT":
             await session.commit()
 
-    async def _reopen_after_failed_commit(self) -> None:
+    async def _reopen_transaction(self) -> None:
         """Keep statements from committing by themselves under ``autocommit=False``."""
-        if self.mode is False and self.session.state is State.COMMIT_FAILED:
+        if self.mode is False and self.session.state in self.reopened_states:
             await self.session.begin(takes_write_lock=False)
 
     def _begins_transaction(self, analysis: Analysis) -> bool:
@@ -192,7 +194,8 @@ class Sqlite3Emulation:
     async def _execute_in_open_transaction(
         self, analysis: Analysis, values: ParameterValues, consistency: str | None
     ) -> ResultSet:
-        await self._reopen_after_failed_commit()
+        if analysis.verb != "BEGIN":
+            await self._reopen_transaction()
         try:
             return await self._execute(analysis, values, consistency)
         except exceptions.Error as error:
@@ -230,7 +233,7 @@ class Sqlite3Emulation:
     async def write_blob(self, chunks: Iterable[sql_pb2.TransactRequest.WriteBlob]) -> None:
         """Write into a blob. Like a statement that is no plain write, this begins a transaction only early."""
         await self.flush_batches()
-        await self._reopen_after_failed_commit()
+        await self._reopen_transaction()
         await self.session.write_blob(chunks, begins=self._early_begin(_ANY_WRITE) is not None)
 
     async def _execute(
@@ -296,7 +299,7 @@ class Sqlite3Emulation:
     async def start_batch(self, sql: str) -> Batch:
         """Check the statement of an ``executemany``, and return the batch that collects its parameter sets."""
         await self.flush_batches()
-        await self._reopen_after_failed_commit()
+        await self._reopen_transaction()
         session, analysis = self.session, analyze(sql)
         session.require_usable()
         require_single_statement(analysis)
@@ -368,7 +371,7 @@ class Sqlite3Emulation:
     async def execute_script(self, script: str) -> None:
         """Run the statements of a script. In the legacy mode, commit the open transaction first."""
         session = self.session
-        await self._reopen_after_failed_commit()
+        await self._reopen_transaction()
         session.require_usable()
         if "\0" in script:
             raise exceptions.NullInScript("the script contains a null character")
@@ -391,6 +394,7 @@ class Sqlite3Emulation:
         rows = await self.execute(sql)
         while await rows.fetch(_FETCH_ROWS):  # a later row may fail
             pass
+        await self._reopen_transaction()  # the runner may send the next statements to the session itself
         return rows
 
     async def _calling_functions(self, operation: Awaitable[T]) -> T:

@@ -6,6 +6,7 @@ import sqlite3
 import sys
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -430,6 +431,33 @@ def test_foreign_keys_can_be_set_although_a_transaction_is_always_open(driver: D
     connection.execute("DROP TABLE parent")
     connection.commit()
     assert first_row(connection, "SELECT count(*) FROM child") == (1,)
+
+
+@pytest.mark.parametrize("ending", ["COMMIT", "ROLLBACK", "INSERT OR ROLLBACK INTO kept VALUES (1)"])
+@pytest.mark.parametrize("method", ["execute", "executemany", "executescript"])
+def test_a_rollback_undoes_the_writes_after_a_statement_that_ended_the_transaction(
+    driver: Driver, ending: str, method: str
+) -> None:
+    if driver.kind == "sqlite3":
+        not_applicable("sqlite3 commits them, and fails the rollback")
+    connection = driver.connect(autocommit=False)
+    connection.executescript("CREATE TABLE kept (id PRIMARY KEY); INSERT INTO kept VALUES (1)")
+    connection.commit()
+    with suppress(driver.module.IntegrityError):
+        connection.execute(ending)
+    getattr(connection, method)("DELETE FROM kept", *[[()]] * (method == "executemany"))
+    connection.rollback()
+    assert first_row(connection, "SELECT count(*) FROM kept") == (1,)
+
+
+@pytest.mark.parametrize("inserts", [1, 100])
+def test_a_rollback_undoes_the_rest_of_a_script_that_commits(driver: Driver, inserts: int) -> None:
+    if driver.kind == "sqlite3":
+        not_applicable("sqlite3 commits it, and fails the rollback")
+    connection = driver.connect(autocommit=False)
+    connection.executescript("CREATE TABLE kept (id); COMMIT;" + "INSERT INTO kept VALUES (1);" * inserts)
+    connection.rollback()
+    assert first_row(connection, "SELECT count(*) FROM kept") == (0,)
 
 
 @pytest.mark.parametrize("sql", ["BEGIN IMMEDIATE", "PRAGMA change_log = OFF"])

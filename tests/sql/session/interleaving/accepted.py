@@ -13,6 +13,7 @@ class Accepted(Enum):
     EARLY_BEGIN = "The start of a transaction"
     READABLE_BLOB = "`blobopen()` under `query_only`"
     FOREIGN_KEYS = "`PRAGMA foreign_keys` with `autocommit=False`"
+    REOPENED = "A statement that ends the transaction of `autocommit=False`"
     NO_TRANSACTION = "`COMMIT` or `ROLLBACK` without a transaction"
     ATOMIC_FAILURE = "An error in `executescript()`, or in `executemany()` with autocommit"
     ENCLOSED_SAVEPOINT = "A savepoint that begins a transaction in SQLAlchemy or Django"

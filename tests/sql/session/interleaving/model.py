@@ -100,6 +100,13 @@ class ModelConnection:
         self.sqlite.execute(step.sql)
         self._early = EarlyTransaction() if step is EARLY_BEGIN else None
 
+    def reopen_before(self, step):
+        """Begin the transaction that the driver begins for a step under ``autocommit=False``."""
+        is_always = self._is_driver and self.settings.level == "ALWAYS"
+        if is_always and not self.in_transaction and step.kind not in ("begin", "commit", "rollback"):
+            self._tally.accept(Accepted.REOPENED)
+            self.sqlite.execute("BEGIN")
+
     def roll_back(self):
         if self.in_transaction:
             self.sqlite.execute("ROLLBACK")
@@ -209,13 +216,12 @@ class ModelConnection:
         """Try a step of which sqlite3 may keep a part. If it fails, undo it and return the error."""
         if self._interface == "redirected":
             return None
-        is_always = self.settings.level == "ALWAYS"
         if step.kind == "script":
-            if not self._is_driver or step.form == "transaction" or (is_always and self.in_transaction):
+            if not self._is_driver or step.form == "transaction" or self.settings.level == "ALWAYS":
                 return None
-            if not is_always and self._client.run(Step(0, "commit")).error:
+            if self._client.run(Step(0, "commit")).error:
                 return None
-        elif self.in_transaction or self.settings.level not in (None, "ALWAYS") or step.kind not in ("many", "copy"):
+        elif self.in_transaction or self.settings.level is not None or step.kind not in ("many", "copy"):
             return None
         before = self.state()
         self.sqlite.execute("BEGIN")

@@ -97,6 +97,7 @@ class Oracle:
     def check(self, step, found, client):
         """Raise Difference unless ``found`` is explained. An aborted transaction of ``client`` is rolled back."""
         model = self._models[step.connection]
+        model.reopen_before(step)
         transaction = self._transactions.get(model)
         if transaction is None:
             transaction = self._transactions[model] = Transaction(model.state(), self._epoch)
