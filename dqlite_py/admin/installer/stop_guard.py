@@ -27,6 +27,7 @@ from dqlite_py.server.status.stopping import Interruption, Stop, obstacles_to_st
 
 _PATIENCE_S: Final = 20.0  # the previous machine of a rolling change may still be starting
 _POLL_INTERVAL_S: Final = 0.5
+_UNCHECKED: Final = "cannot check that the cluster can spare this machine"
 
 
 def guard_restart(layout: Layout, *, of_member: bool, of_k3s: bool) -> None:
@@ -64,7 +65,7 @@ def _guard(layout: Layout, member: Interruption, plan: Callable[[OwnCluster], St
             else:
                 return
         except (DqliteError, OSError, ValueError, ClickException) as error:  # the command may repair these files
-            warn(f"cannot check that the cluster can spare this machine: {error}")
+            warn(f"{_UNCHECKED}: {error}")
             return
         _await_spare(checks, "the uninstallation" if member is Interruption.END else "a restart")
 
@@ -75,6 +76,8 @@ def _server_checks(cluster: OwnCluster, stop: Stop) -> Iterator[list[Finding]]:
     while now.members:
         yield obstacles_to_stopping(before, now, stop)
         now = cluster.survey()
+    if running := next((one for one in now.unreachable if not one.may_be_permanently_down), None):
+        warn(f"{_UNCHECKED}: {running.target}: {running.reason}")
 
 
 def _witness_checks(settings: Settings, token: ClusterToken, member: Interruption) -> Iterator[list[Finding]]:

@@ -85,10 +85,17 @@ def _quorum_obstacles(before: ClusterView, now: ClusterView, voters: Sequence[Me
     checks = _absences(now, others), _broken_links(now, others), _sicknesses(now, others), _lags(before, now, others)
     kinds = [list(check) for check in checks]
     fit = {voter.ID for voter in others} - {member_id for kind in kinds for member_id, _ in kind}
+    fit |= {voter.ID for voter in others if _runs_but_wants_credential(now, voter)}
     if stop.member is not Interruption.REBOOT and len(fit) >= quorum_size(remaining):
         return []
     texts = dict.fromkeys(text for _, text in next(filter(None, kinds), []))
     return [Finding(text, is_transient=True) for text in texts]
+
+
+def _runs_but_wants_credential(now: ClusterView, member: Member) -> bool:
+    """Such a member must count, or the check would refuse the very restart that gives clients access."""
+    failure = now.why_unreachable(member)
+    return failure is not None and failure.wants_credential and now.is_connected(member.ID)
 
 
 def _absences(now: ClusterView, voters: Sequence[Member]) -> Iterator[tuple[int, str]]:

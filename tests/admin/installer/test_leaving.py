@@ -18,6 +18,7 @@ from tests.kit.requirements import require_program, requires
 pytestmark = pytest.mark.process
 
 LEAVE = "/opt/dqlite-py/bin/dqlite-py service uninstall --data"
+PLAIN_URLS = "--listen-client-urls http://0.0.0.0:2379 --listen-peer-urls http://10.0.0.{}:2380"
 # Uninstalls, and dies when the cluster has removed the first member.
 INTERRUPTED = """/opt/dqlite-py/bin/python -c '
 import os
@@ -89,6 +90,26 @@ def test_an_interrupted_departure_is_repeated(machines: list[SystemdMachine], ro
     leave_without_warning(second)
     third.check_output(LEAVE)
     assert_works_alone(first)
+
+
+@pytest.mark.long
+def test_servers_that_refuse_remote_clients_count_for_the_quorum(machines: list[SystemdMachine]) -> None:
+    _, second, third = machines
+    for number, machine in enumerate(machines, 1):
+        role = "--cluster-init" if number == 1 else "--server http://10.0.0.1:2379"
+        machine.install_successfully(f"{role} {TOKEN} {PLAIN_URLS.format(number)}")
+    second.check_output("dqlite-py service set --allow-anonymous")
+    third.power_off()
+    done = second.run("dqlite-py service set --log-level warn")
+    assert (done.returncode, "would interrupt" in done.stderr) == (1, True), done.stderr
+
+
+@pytest.mark.long
+def test_a_restart_says_that_it_cannot_check_without_a_login(machine: SystemdMachine) -> None:
+    machine.check_output("echo swordfish-12 > /etc/password; chmod 644 /etc/password")
+    machine.install_successfully(f"--cluster-init --root-password-file /etc/password {PLAIN_URLS.format(1)}")
+    done = machine.run("dqlite-py service set --log-level warn")
+    assert (done.returncode, "cannot check" in done.stderr) == (0, True), done.stderr
 
 
 @pytest.mark.long
