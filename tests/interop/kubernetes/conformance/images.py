@@ -84,7 +84,11 @@ def _program(destination: str, source: str | Path, mode: int = 0o755) -> dict[st
     """Return a program with its shared libraries."""
     path = Path(shutil.which(source) or source)
     listing = subprocess.run(["ldd", path], capture_output=True, text=True, check=False)  # fails for static programs
-    libraries = {name: Entry(Path("/", name).read_bytes()) for name in re.findall(r"\s/(\S+) \(", listing.stdout)}
+    libraries = {
+        # The image has no ld.so.conf, so each library except the loader goes to a default directory.
+        f"usr/lib/{soname}" if soname else file: Entry(Path("/", file).read_bytes())
+        for soname, file in re.findall(r"^\s(?:(\S+) => )?/(\S+) \(", listing.stdout, re.MULTILINE)
+    }
     return libraries | {destination: Entry(path.read_bytes(), mode)}
 
 
