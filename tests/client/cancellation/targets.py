@@ -44,6 +44,8 @@ class ClusterTarget:
         return dqlite_py.aconnect(self.url(database), **settings)
 
     def change_leader(self, random):
+        for member in self._cluster.members:  # a module's cluster prints no logs when a test fails
+            assert member.running, f"{member.name} exited with {member.process.poll()}: {member.log_tail()}"
         if len(self._cluster.members) > 1:
             leader = self._cluster.wait_leader()
             others = [member for member in self._cluster.members if member is not leader]
