@@ -194,7 +194,7 @@ class Sqlite3Emulation:
     async def _execute_in_open_transaction(
         self, analysis: Analysis, values: ParameterValues, consistency: str | None
     ) -> ResultSet:
-        if analysis.verb != "BEGIN":
+        if analysis.verb != "BEGIN":  # as in sqlite3, BEGIN works once a statement has ended the transaction
             await self._reopen_transaction()
         try:
             return await self._execute(analysis, values, consistency)
