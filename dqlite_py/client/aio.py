@@ -177,13 +177,16 @@ class AsyncCursor(CursorState):
         lock.batches[batch] = asyncio.Event()
         try:
             with batch.iterating():
+                is_between_sets = True
                 try:
                     async for values in runs:
+                        is_between_sets = False
                         batch.pending.add(values)
+                        is_between_sets = True
                 except BaseException as error:
                     if isinstance(error, Exception) or batch.affects_transaction:  # else a cancellation need not wait
                         async with lock:
-                            await batch.fail(error)
+                            await batch.fail(error, is_between_sets=is_between_sets and isinstance(error, Exception))
                     raise
                 async with lock:
                     return await batch.finish()

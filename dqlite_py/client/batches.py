@@ -44,7 +44,7 @@ class Batch:
         self._run, self._begins, self._is_atomic = run, begins, is_atomic
         self._results: list[ResultSet] = []
         self._failure: BaseException | None = None  # the iterator may have caught it
-        self._has_ended = False  # a task that the iterator has started may outlive the batch
+        self.has_ended = False  # a task that the iterator has started may outlive the batch
         self._hold = ResultSet(rows=[()])  # a result that stays unfinished until the batch ends
         self.hold_unfinished_queries()
 
@@ -59,12 +59,13 @@ class Batch:
     @property
     def affects_transaction(self) -> bool:
         """Whether a transaction must not be committed if the batch stops now."""
-        return self.owns_transaction or (self.pending.has_sets and not (self._has_ended or self._is_atomic))
+        return self.owns_transaction or (self.pending.has_sets and not (self.has_ended or self._is_atomic))
 
     @contextmanager
     def iterating(self) -> Iterator[None]:
         """Mark the code in the block, and the tasks that it starts, as the iterator of this batch."""
-        token = ITERATING.set((*ITERATING.get(), self))
+        # A signal before the ``try`` leaves a batch in the variable, so ended ones are dropped here.
+        token = ITERATING.set((*[outer for outer in ITERATING.get() if not outer.has_ended], self))
         try:
             yield
         finally:
@@ -72,7 +73,7 @@ class Batch:
 
     async def flush(self, *, controls_transaction: bool = False) -> None:
         """Run the pending sets, because the iterator is about to use the connection."""
-        if self._has_ended:
+        if self.has_ended:
             return
         if controls_transaction and self._is_atomic:
             raise exceptions.ProgrammingError(
@@ -110,7 +111,7 @@ class Batch:
         total.rowcount = max(-1, sum(result.rowcount for result in self._results))
         return total
 
-    async def fail(self, error: BaseException, *, is_between_sets: bool = False) -> None:
+    async def fail(self, error: BaseException, *, is_between_sets: bool) -> None:
         """End the batch after an error of its iterator or of a parameter, or after an interruption.
 
         As in ``sqlite3``, the earlier sets take effect, unless the batch is atomic. If an interruption
@@ -119,7 +120,7 @@ class Batch:
         try:
             if self._is_atomic:
                 return
-            if isinstance(error, Exception):
+            if isinstance(error, Exception) and (is_between_sets or self.pending.has_refused_set):
                 await self._run_pending(is_last=True)
             elif not is_between_sets:
                 self._lose_sets()
@@ -140,7 +141,7 @@ class Batch:
 
     async def _end(self) -> None:
         must_roll_back = self.owns_transaction and not self.session.closed
-        self._has_ended, self.owns_transaction, self._failure = True, False, None
+        self.has_ended, self.owns_transaction, self._failure = True, False, None
         self._hold.close()
         if must_roll_back:
             await self.session.rollback()
@@ -149,5 +150,5 @@ class Batch:
         """End the batch without waiting. A transaction that it still owns, or that lacks its sets, is then lost."""
         if self.affects_transaction:
             self.session.abort()
-        self._has_ended, self.owns_transaction = True, False
+        self.has_ended, self.owns_transaction = True, False
         self._hold.close()

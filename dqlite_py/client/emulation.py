@@ -290,7 +290,7 @@ class Sqlite3Emulation:
                     self.is_iterating = True
         except BaseException as error:
             # Only with an iterator of its own can the program know which sets were taken.
-            is_between_sets, self.is_iterating = self.is_iterating and not isinstance(runs, Sequence), False
+            is_between_sets, self.is_iterating = self.is_iterating and not isinstance(runs, list | tuple), False
             await batch.fail(error, is_between_sets=is_between_sets)
             raise
         self.is_iterating = False

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from dqlite_py.lib.sqltext import Analysis, TransactionControl
 from dqlite_py.pb import sql_pb2
-from dqlite_py.sql.session.exceptions import ProgrammingError, generic_sqlite_error, require_encodable
-from dqlite_py.sql.session.values import SEQUENCE_TYPES, encode_parameters_into
+from dqlite_py.sql.session.exceptions import Error, ProgrammingError, generic_sqlite_error, require_encodable
+from dqlite_py.sql.session.values import SEQUENCE_TYPES, encode_parameters_into, may_run_program_code
 
 ParameterValues = Sequence[Any] | Mapping[str, Any]
 
@@ -48,11 +48,15 @@ def encode_statement(analysis: Analysis, values: ParameterValues = ()) -> sql_pb
 
 
 class ChunkEncoder:
-    """Collects parameter sets in copies of one statement, each with as many sets as fit into a request."""
+    """Collects parameter sets in copies of one statement, each with as many sets as fit into a request.
+
+    After an exception from ``add``, the earlier sets are intact only if ``has_refused_set`` is true.
+    """
 
     def __init__(self, analysis: Analysis) -> None:
         self._analysis = analysis
         self._full: list[sql_pb2.Statement] = []
+        self.has_refused_set = False
         self._begin_chunk()
 
     def _begin_chunk(self) -> None:
@@ -65,13 +69,15 @@ class ChunkEncoder:
         return bool(self._sets)
 
     def add(self, values: ParameterValues) -> None:
-        """Encode one parameter set. If that fails, the earlier sets remain."""
+        """Encode one parameter set. Raises DataError, ProgrammingError or the exception of an adapter."""
         sets = self._sets
         parameters = sets.add()
         try:
             encode_parameters_into(parameters, values, self._analysis.parameter_keys)
-        except BaseException:
+        except Exception as error:
             del sets[-1]
+            # Any other exception comes from a signal handler. In sqlite3, too, one may interrupt an adapter.
+            self.has_refused_set = isinstance(error, Error) or may_run_program_code(values)
             raise
         own_bytes = parameters.ByteSize() + _PARAMETER_FRAMING_BYTES
         self._size_bytes += own_bytes

@@ -251,6 +251,15 @@ def encode_parameters_into(
                 encode_value_into(encoded, value)  # raises sqlite3's error
 
 
+def may_run_program_code(values: Any) -> bool:
+    """Return whether encoding these parameters may call an adapter, or a method of the program's classes."""
+    if type(values) is dict:
+        values = list(values.values())
+    return type(values) not in SEQUENCE_TYPES or any(
+        type(value) not in _FIELDS or has_adapter(type(value)) for value in values
+    )
+
+
 def _encode_named(message: sql_pb2.Parameters, values: Mapping[str, Any], names: Iterable[str]) -> None:
     for name in names:
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from itertools import count
 
 import pytest
@@ -14,11 +14,12 @@ import dqlite_py
 from dqlite_py.client import grpc_transport
 from dqlite_py.client.sockets import BlockingSocket
 from dqlite_py.pb import sql_pb2
-from dqlite_py.sql.session import admin, session, session_state
+from dqlite_py.sql.session import admin, session, session_state, statements
 from dqlite_py.sql.session.failover import Idempotency
 from dqlite_py.sql.session.transaction import Request
 from dqlite_py.sql.session.transport import EXECUTE_RPC, run_blocking
 from tests.client.cancellation.injection import EXPECTED_WARNINGS, SignalAnywhere
+from tests.client.cancellation.targets import SoftTimeLimitError
 from tests.kit.fakes.sql import FakeSql
 
 pytestmark = [pytest.mark.process, EXPECTED_WARNINGS]
@@ -117,6 +118,38 @@ def test_an_executemany_that_is_interrupted_between_requests_cannot_be_committed
     with pytest.raises(dqlite_py.TransactionLost):
         connection.commit()
     assert committed(url) == []
+
+
+@pytest.mark.parametrize("named", [False, True])
+def test_a_time_limit_at_any_point_of_executemany_never_commits_a_part_of_a_list(url, connection, monkeypatch, named):
+    monkeypatch.setattr(statements, "MAX_REQUEST_BYTES", 20)  # each set begins a new request
+    sql, runs = "INSERT INTO t VALUES (?)", [(1,), (2,), (3,)]
+    if named:
+        sql, runs = "INSERT INTO t VALUES (:a)", [{"a": a} for (a,) in runs]
+    interrupted_sets = 0
+    for point in range(500):
+        injector = SignalAnywhere(point, SoftTimeLimitError)
+        with pytest.raises(SoftTimeLimitError):
+            injector.armed(lambda: connection.executemany(sql, runs))
+        with suppress(dqlite_py.TransactionLost):
+            connection.commit()
+        connection.rollback()
+        assert connection.execute("SELECT a FROM t").fetchall() == [], injector.passed[-1]
+        interrupted_sets += injector.passed[-1].startswith("call in ChunkEncoder.add")
+        if "Batch.finish" in injector.passed[-1]:
+            break
+    assert interrupted_sets == len(runs)
+
+
+def test_the_sets_before_the_error_of_an_adapter_take_effect_as_in_sqlite3(url, connection):
+    class Unfit:
+        def __conform__(self, _protocol):
+            raise LookupError
+
+    with pytest.raises(LookupError):
+        connection.executemany("INSERT INTO t VALUES (?)", [(1,), (Unfit(),), (3,)])
+    connection.commit()
+    assert committed(url) == [1]
 
 
 def test_a_block_whose_commit_is_interrupted_leaves_no_transaction(server, connection):
