@@ -81,12 +81,14 @@ def _quorum_obstacles(before: ClusterView, now: ClusterView, voters: Sequence[Me
             return []
         count = format_quantity(len(voters), "voter", "voters")
         return [Finding(f"the cluster has only {count}, so it is unavailable while one is stopped")]
+    is_attended = stop.member is not Interruption.REBOOT
+    must_respond = [voter for voter in others if not (is_attended and _runs_but_wants_credential(now, voter))]
+    absences = _absences(now, must_respond)
     # Each kind of problem causes the symptoms of the next.
-    checks = _absences(now, others), _broken_links(now, others), _sicknesses(now, others), _lags(before, now, others)
+    checks = absences, _broken_links(now, others), _sicknesses(now, others), _lags(before, now, others)
     kinds = [list(check) for check in checks]
     fit = {voter.ID for voter in others} - {member_id for kind in kinds for member_id, _ in kind}
-    fit |= {voter.ID for voter in others if _runs_but_wants_credential(now, voter)}
-    if stop.member is not Interruption.REBOOT and len(fit) >= quorum_size(remaining):
+    if is_attended and len(fit) >= quorum_size(remaining):
         return []
     texts = dict.fromkeys(text for _, text in next(filter(None, kinds), []))
     return [Finding(text, is_transient=True) for text in texts]

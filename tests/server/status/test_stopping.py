@@ -10,7 +10,8 @@ from random import Random
 import pytest
 
 from dqlite_py.cli.main import main
-from dqlite_py.server.status.findings import ClusterView
+from dqlite_py.etcd.auth import strangers
+from dqlite_py.server.status.findings import ClusterView, UnreachableServer
 from dqlite_py.server.status.stopping import Interruption, Stop, obstacles_to_stopping
 from harness.processes import Cluster, eventually
 from harness.witness import WITNESS_READY_TEXT
@@ -64,6 +65,20 @@ def test_a_stop_is_refused_exactly_if_it_takes_a_quorum_that_exists(voters: int,
         elif voters <= (2 if kind is Interruption.RESTART else 1):
             is_refused = False
         assert bool(obstacles_to_stopping(view, view, Stop(1, kind))) == is_refused, others
+
+
+@pytest.mark.parametrize("state", ["healthy", "starved", "receiving"])
+def test_a_connected_member_that_refuses_remote_clients_counts_unless_it_is_known_to_be_unfit(state: str) -> None:
+    whole = view_of(3 * ["healthy"], 3)
+    own = whole.reports[0]
+    own.description.others.add(id=3, connected=True)
+    if state == "starved":
+        own.description.faults.add(member_id=3, cause=state)
+    if state == "receiving":
+        own.description.delays.add(member_id=3)
+    refusals = tuple(UnreachableServer(f"10.0.0.{number}:2379", strangers.PROBLEM) for number in (2, 3))
+    view = ClusterView(0.0, (own,), refusals)
+    assert bool(obstacles_to_stopping(view, view, Stop(1, Interruption.RESTART))) == (state != "healthy")
 
 
 @pytest.mark.parametrize("kind", Interruption)
