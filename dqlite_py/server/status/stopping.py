@@ -115,7 +115,7 @@ def _responds(now: ClusterView, member: Member) -> bool:
 
 def _broken_links(now: ClusterView, voters: Sequence[Member]) -> Iterator[tuple[int, str]]:
     """The link between two followers matters too, because the leader may be the member that stops."""
-    ids = {voter.ID for voter in voters if _responds(now, voter)}
+    ids = {voter.ID for voter in voters if _responds(now, voter) or _runs_but_wants_credential(now, voter)}
     leader_ids = {report.member_id for report in now.reports if report.is_leader}
     for report in (report for report in now.reports if report.member_id in ids):
         if {report.status.leader} != leader_ids:

@@ -81,6 +81,15 @@ def test_a_connected_member_that_refuses_remote_clients_counts_unless_it_is_know
     assert bool(obstacles_to_stopping(view, view, Stop(1, Interruption.RESTART))) == (state != "healthy")
 
 
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_a_member_that_refuses_remote_clients_needs_its_link_to_the_other_that_stays(is_linked: bool) -> None:
+    own, other, _ = view_of(3 * ["healthy"], 3).reports
+    own.description.others.add(id=3, connected=True)
+    other.description.others.add(id=3, connected=is_linked)
+    view = ClusterView(0.0, (own, other), (UnreachableServer("10.0.0.3:2379", strangers.PROBLEM),))
+    assert (obstacles_to_stopping(view, view, Stop(1, Interruption.RESTART)) == []) == is_linked
+
+
 @pytest.mark.parametrize("kind", Interruption)
 @pytest.mark.parametrize("own", ["down", "lagging", "starved", "receiving"])
 def test_the_broken_machine_itself_may_stop(own: str, kind: Interruption) -> None:
