@@ -96,6 +96,8 @@ class Batch:
                 self._results.append(await self._run(chunks))
         except BaseException as error:
             self._failure = error
+            if not (isinstance(error, exceptions.Error) or self._is_atomic):
+                self._lose_sets()  # an interruption may have come before they were sent
             raise
 
     async def finish(self) -> ResultSet:

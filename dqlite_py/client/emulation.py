@@ -5,7 +5,8 @@ The reference is CPython's ``Modules/_sqlite/cursor.c`` and ``connection.c``.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, MappingView, Sequence
 from sqlite3 import SQLITE_BUSY_SNAPSHOT, SQLITE_READONLY
 from typing import Any, Final, TypeVar
 
@@ -35,6 +36,13 @@ _LOCKING_LEVELS: Final = ("IMMEDIATE", "EXCLUSIVE")
 _REFUSAL_CODES: Final = (SQLITE_READONLY, SQLITE_BUSY_SNAPSHOT)
 _ANY_WRITE: Final = analyze("UPDATE")
 _FETCH_ROWS: Final = 1000
+
+
+def _is_maintenance(analysis: Analysis) -> bool:
+    """Return whether a statement changes no data, and may be one that works only outside a transaction."""
+    if (pragma := analysis.pragma) is not None:
+        return pragma.name == "change_log" or not pragma.writes
+    return analysis.verb == "VACUUM"
 
 
 class Sqlite3Emulation:
@@ -194,7 +202,7 @@ class Sqlite3Emulation:
     async def _execute_in_open_transaction(
         self, analysis: Analysis, values: ParameterValues, consistency: str | None
     ) -> ResultSet:
-        if analysis.verb != "BEGIN":  # as in sqlite3, BEGIN works once a statement has ended the transaction
+        if analysis.verb != "BEGIN" and not (self.session.state is State.IDLE and _is_maintenance(analysis)):
             await self._reopen_transaction()
         try:
             return await self._execute(analysis, values, consistency)
@@ -280,6 +288,13 @@ class Sqlite3Emulation:
     async def execute_many(self, sql: str, runs: Iterable[ParameterValues]) -> ResultSet:
         """Run one statement for each parameter set in ``runs``, in few requests."""
         batch = await self.start_batch(sql)
+        try:
+            await self._collect_sets(batch, runs)
+            return await batch.finish()
+        finally:
+            batch.abandon()
+
+    async def _collect_sets(self, batch: Batch, runs: Iterable[ParameterValues]) -> None:
         add = batch.pending.add
         try:
             with batch.iterating():
@@ -290,11 +305,11 @@ class Sqlite3Emulation:
                     self.is_iterating = True
         except BaseException as error:
             # Only with an iterator of its own can the program know which sets were taken.
-            is_between_sets, self.is_iterating = self.is_iterating and not isinstance(runs, list | tuple), False
+            is_container = type(runs) in (list, tuple, deque, set, frozenset) or isinstance(runs, MappingView)
+            is_between_sets, self.is_iterating = self.is_iterating and not is_container, False
             await batch.fail(error, is_between_sets=is_between_sets)
             raise
         self.is_iterating = False
-        return await batch.finish()
 
     async def start_batch(self, sql: str) -> Batch:
         """Check the statement of an ``executemany``, and return the batch that collects its parameter sets."""
@@ -314,6 +329,7 @@ class Sqlite3Emulation:
 
         async def run(chunks: Sequence[sql_pb2.Statement]) -> ResultSet:
             nonlocal begins_first
+            await self._reopen_transaction()  # the iterator may have ended it
             if begins_first:  # sqlite3 begins no second transaction after the iterator has ended the first
                 begins_first = False
                 return await self._run_and_begin(analysis, chunks)
@@ -371,7 +387,8 @@ class Sqlite3Emulation:
     async def execute_script(self, script: str) -> None:
         """Run the statements of a script. In the legacy mode, commit the open transaction first."""
         session = self.session
-        await self._reopen_transaction()
+        if session.state is State.COMMIT_FAILED:  # otherwise the script's first statement decides
+            await self._reopen_transaction()
         session.require_usable()
         if "\0" in script:
             raise exceptions.NullInScript("the script contains a null character")
@@ -382,8 +399,9 @@ class Sqlite3Emulation:
     async def _run_script(self, script: str) -> None:
         if self.mode is None:
             await self.commit()
-        runner, level = ScriptRunner(self.session, self._execute_in_script, self.trace), self.level
-        run = runner.run if self.is_atomic and not self.session.in_transaction else runner.run_each
+        runner = ScriptRunner(self.session, self._execute_in_script, self.trace, before_dml=self._reopen_transaction)
+        is_atomic = self.is_atomic and self.mode is not False and not self.session.in_transaction
+        run, level = runner.run if is_atomic else runner.run_each, self.level
         try:
             self._set_mode(self.mode, None)
             await self.session.guarded(run(script))
@@ -394,7 +412,6 @@ class Sqlite3Emulation:
         rows = await self.execute(sql)
         while await rows.fetch(_FETCH_ROWS):  # a later row may fail
             pass
-        await self._reopen_transaction()  # the runner may send the next statements to the session itself
         return rows
 
     async def _calling_functions(self, operation: Awaitable[T]) -> T:

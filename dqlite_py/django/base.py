@@ -171,4 +171,6 @@ class FormatStyleCursor(Cursor):
         if first is None:
             return super().executemany(self.convert_query(sql), ())
         names = list(first) if isinstance(first, Mapping) else None
-        return super().executemany(self.convert_query(sql, param_names=names), chain([first], runs))
+        # Only a list is certain to run entirely or not at all if a signal interrupts the call.
+        sets = parameters if type(parameters) in (list, tuple) else chain([first], runs)
+        return super().executemany(self.convert_query(sql, param_names=names), sets)

@@ -6,11 +6,12 @@ import sqlite3
 import sys
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
 
+import dqlite_py
 from tests.kit.clients.sql_drivers import Driver
 from tests.kit.requirements import not_applicable
 
@@ -450,6 +451,44 @@ def test_a_rollback_undoes_the_writes_after_a_statement_that_ended_the_transacti
     assert first_row(connection, "SELECT count(*) FROM kept") == (1,)
 
 
+@pytest.mark.parametrize("ending", ["COMMIT", "ROLLBACK"])
+def test_a_rollback_undoes_the_sets_after_an_iterator_ended_the_transaction(driver: Driver, ending: str) -> None:
+    if driver.kind != "sync":
+        not_applicable("sqlite3 commits them, and a plain iterator cannot use an asyncio connection")
+    connection = driver.connect(autocommit=False)
+    connection.execute("CREATE TABLE kept (id)")
+    connection.commit()
+
+    def sets():
+        connection.execute(ending)
+        yield from [(1,), (2,)]
+
+    connection.executemany("INSERT INTO kept VALUES (?)", sets())
+    connection.rollback()
+    assert first_row(connection, "SELECT count(*) FROM kept") == (0,)
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [
+        ["COMMIT; BEGIN IMMEDIATE;"],
+        ["COMMIT;", "BEGIN"],
+        ["COMMIT", "BEGIN; COMMIT; BEGIN;"],
+        ["COMMIT", "VACUUM", "BEGIN"],
+        ["COMMIT", "PRAGMA foreign_keys = ON", "BEGIN"],
+    ],
+    ids=" ".join,
+)
+def test_a_program_may_end_the_transaction_and_begin_the_next_itself(driver: Driver, texts: list[str]) -> None:
+    connection = driver.connect(autocommit=False)
+    connection.execute("CREATE TABLE kept (id)")
+    for text in texts:
+        (connection.executescript if ";" in text else connection.execute)(text)
+    connection.execute("INSERT INTO kept VALUES (1)")
+    connection.rollback()
+    assert first_row(connection, "SELECT count(*) FROM kept") == (0,)
+
+
 @pytest.mark.parametrize("inserts", [1, 100])
 def test_a_rollback_undoes_the_rest_of_a_script_that_commits(driver: Driver, inserts: int) -> None:
     if driver.kind == "sqlite3":
@@ -702,3 +741,11 @@ def test_positional_arguments_of_sqlite3_are_accepted(driver: Driver) -> None:
     connection = driver.module.connect(driver.place, 5, sqlite3.PARSE_COLNAMES, None)
     assert connection.isolation_level is None
     connection.close()
+
+
+@pytest.mark.process
+def test_the_change_log_can_be_enabled_between_two_transactions_of_autocommit_false(url: str) -> None:
+    with closing(dqlite_py.connect(url, autocommit=False)) as connection:
+        connection.execute("COMMIT")
+        connection.execute("PRAGMA change_log = ON")
+        assert connection.execute("PRAGMA change_log").fetchone()[0] > 0

@@ -48,7 +48,8 @@ async def execute_dml(session: Session, texts: Sequence[str], trace: Callable[[s
 class ScriptRunner:
     """An object that runs the statements of one SQL script.
 
-    ``execute`` runs a single statement. ``trace`` is called with each statement that does not go through it.
+    ``execute`` runs a single statement. ``trace`` is called with each statement that does not go through it,
+    and ``before_dml`` is awaited before each series of those.
     """
 
     def __init__(
@@ -56,8 +57,10 @@ class ScriptRunner:
         session: Session,
         execute: Callable[[str], Awaitable[ResultSet]],
         trace: Callable[[str], None] | None = None,
+        *,
+        before_dml: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        self._session, self._execute, self._trace_one = session, execute, trace
+        self._session, self._execute, self._trace_one, self._before_dml = session, execute, trace, before_dml
         self._max_characters = MAX_REQUEST_BYTES // 4  # per request; a character has up to 4 bytes
         self._schema_facts: tuple[Any, ...] | None = None  # the row of _SCHEMA_FACTS
         self._definitions = ""  # the script's CREATE and ALTER statements, in lower case
@@ -132,6 +135,8 @@ class ScriptRunner:
 
     async def run_dml(self, texts: Sequence[str]) -> None:
         """Run INSERT, UPDATE and DELETE statements until one fails; rows are discarded."""
+        if self._before_dml is not None:
+            await self._before_dml()
         self._session.session_state.require_writable()
         if self._session.functions.apply_to_all_statements:
             await self._one_by_one(texts)

@@ -252,12 +252,11 @@ def encode_parameters_into(
 
 
 def may_run_program_code(values: Any) -> bool:
-    """Return whether encoding these parameters may call an adapter, or a method of the program's classes."""
-    if type(values) is dict:
-        values = list(values.values())
-    return type(values) not in SEQUENCE_TYPES or any(
-        type(value) not in _FIELDS or has_adapter(type(value)) for value in values
-    )
+    """Return whether encoding these parameters may call an adapter, or the program's own container."""
+    if not isinstance(values, tuple | list | dict | sqlite3.Row):
+        return True
+    sequence = values.values() if isinstance(values, dict) else values
+    return any(has_adapter(type(value)) or hasattr(value, "__conform__") for value in sequence)
 
 
 def _encode_named(message: sql_pb2.Parameters, values: Mapping[str, Any], names: Iterable[str]) -> None:

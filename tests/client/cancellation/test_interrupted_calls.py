@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
+from collections import deque
 from contextlib import closing, contextmanager, suppress
 from itertools import count
+from typing import NamedTuple
 
 import pytest
 
@@ -120,12 +122,19 @@ def test_an_executemany_that_is_interrupted_between_requests_cannot_be_committed
     assert committed(url) == []
 
 
-@pytest.mark.parametrize("named", [False, True])
-def test_a_time_limit_at_any_point_of_executemany_never_commits_a_part_of_a_list(url, connection, monkeypatch, named):
+@pytest.mark.parametrize(
+    "runs",
+    [
+        [(1,), (2,), (3,)],
+        [{"a": 1}, {"a": 2}],
+        deque([(True,), (bytearray(1),)]),
+        [NamedTuple("Set", [("a", int)])(1)] * 2,
+    ],
+    ids=["tuples", "dicts", "deque", "named tuples"],
+)
+def test_a_time_limit_at_any_point_of_executemany_never_commits_a_part_of_a_list(connection, monkeypatch, runs):
     monkeypatch.setattr(statements, "MAX_REQUEST_BYTES", 20)  # each set begins a new request
-    sql, runs = "INSERT INTO t VALUES (?)", [(1,), (2,), (3,)]
-    if named:
-        sql, runs = "INSERT INTO t VALUES (:a)", [{"a": a} for (a,) in runs]
+    sql = f"INSERT INTO t VALUES ({':a' if isinstance(runs[0], dict) else '?'})"
     interrupted_sets = 0
     for point in range(500):
         injector = SignalAnywhere(point, SoftTimeLimitError)
@@ -139,6 +148,22 @@ def test_a_time_limit_at_any_point_of_executemany_never_commits_a_part_of_a_list
         if "Batch.finish" in injector.passed[-1]:
             break
     assert interrupted_sets == len(runs)
+
+
+def test_a_time_limit_in_a_query_of_the_iterator_never_drops_the_sets_that_it_has_yielded(connection):
+    def sets(injector):
+        yield (1,)
+        connection.execute("SELECT 1").fetchall()
+        yield (2,)
+        injector.armed(lambda: connection.execute("SELECT 1"))
+
+    for point in range(40):
+        injector = SignalAnywhere(point, SoftTimeLimitError)
+        with pytest.raises(SoftTimeLimitError):
+            connection.executemany("INSERT INTO t VALUES (?)", sets(injector))
+        with suppress(dqlite_py.TransactionLost):
+            assert connection.execute("SELECT a FROM t").fetchall() == [(1,), (2,)], injector.passed[-1]
+        connection.rollback()
 
 
 def test_the_sets_before_the_error_of_an_adapter_take_effect_as_in_sqlite3(url, connection):

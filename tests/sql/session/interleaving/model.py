@@ -103,7 +103,9 @@ class ModelConnection:
     def reopen_before(self, step):
         """Begin the transaction that the driver begins for a step under ``autocommit=False``."""
         is_always = self._is_driver and self.settings.level == "ALWAYS"
-        if is_always and not self.in_transaction and step.kind not in ("begin", "commit", "rollback"):
+        controls = step.kind in ("begin", "commit", "rollback") or (step.kind, step.form) == ("script", "transaction")
+        is_maintenance = step.sql.upper().startswith("PRAGMA") and step.kind != "ddl"
+        if is_always and not (self.in_transaction or controls or is_maintenance):
             self._tally.accept(Accepted.REOPENED)
             self.sqlite.execute("BEGIN")
 
