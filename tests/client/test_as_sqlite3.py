@@ -480,6 +480,8 @@ def test_a_rollback_undoes_the_sets_after_an_iterator_ended_the_transaction(driv
     ids=" ".join,
 )
 def test_a_program_may_end_the_transaction_and_begin_the_next_itself(driver: Driver, texts: list[str]) -> None:
+    if driver.kind == "sqlite3" and sys.version_info < (3, 12):
+        not_applicable("sqlite3 has no autocommit before Python 3.12")
     connection = driver.connect(autocommit=False)
     connection.execute("CREATE TABLE kept (id)")
     for text in texts:

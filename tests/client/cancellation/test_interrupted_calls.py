@@ -135,6 +135,8 @@ def test_an_executemany_that_is_interrupted_between_requests_cannot_be_committed
 def test_a_time_limit_at_any_point_of_executemany_never_commits_a_part_of_a_list(connection, monkeypatch, runs):
     monkeypatch.setattr(statements, "MAX_REQUEST_BYTES", 20)  # each set begins a new request
     sql = f"INSERT INTO t VALUES ({':a' if isinstance(runs[0], dict) else '?'})"
+    connection.executemany(sql, runs)  # it fills the caches, which would otherwise shift the points
+    connection.rollback()
     interrupted_sets = 0
     for point in range(500):
         injector = SignalAnywhere(point, SoftTimeLimitError)
