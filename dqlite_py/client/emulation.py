@@ -54,6 +54,7 @@ class Sqlite3Emulation:
     is_atomic = True  # outside a transaction, a failing ``executemany`` or script commits nothing
     # Whether PRAGMA foreign_keys takes effect under ``autocommit=False``, where sqlite3 silently ignores it.
     always_sets_foreign_keys = True
+    default_level: str | None = "DEFERRED"  # it is traced as a plain BEGIN
     # The states from which ``autocommit=False`` begins a transaction before the next statement.
     reopened_states = frozenset((State.COMMIT_FAILED, State.IDLE))
 
@@ -79,7 +80,7 @@ class Sqlite3Emulation:
         self._implicit_level = level if mode is None else None
         sets_keys = mode is False and self.always_sets_foreign_keys
         self.session.policy = self.session.policy._replace(sets_foreign_keys_in_transaction=sets_keys)
-        self._begin_sql = "BEGIN" if level in {None, "DEFERRED", "SERIALIZABLE"} else f"BEGIN {level}"
+        self._begin_sql = "BEGIN" if level in {None, self.default_level, "SERIALIZABLE"} else f"BEGIN {level}"
         self.session.queries.tracks_reads = self._implicit_level == "SERIALIZABLE"
         if not self.session.queries.tracks_reads:
             self.session.queries.reads = ReadSet()

@@ -29,6 +29,7 @@ class FileEmulation(Sqlite3Emulation):
 
     is_atomic = False
     always_sets_foreign_keys = False
+    default_level = None
     reopened_states = frozenset((State.COMMIT_FAILED,))
 
     def __init__(self, session: Session, path: str) -> None:

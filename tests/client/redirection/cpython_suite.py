@@ -99,6 +99,7 @@ def main(mode: str, directory: str, address: str) -> None:
     databases, outcomes = Databases(address), {}
     for lazily_imported in (
         "sql.session.dump",
+        "client.connection",
         "client.grpc_transport",
         "client.sockets",
     ):  # they need the real sqlite3
