@@ -6,7 +6,8 @@ has yielded run first, so it sees their effects as in ``sqlite3``.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, MappingView, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
@@ -20,6 +21,11 @@ from dqlite_py.sql.session.statements import ChunkEncoder
 
 # The batches whose iterators the current thread or task is running, outermost first.
 ITERATING: Final[ContextVar[tuple[Batch, ...]]] = ContextVar("iterating", default=())
+
+
+def is_plain_container(runs: object) -> bool:
+    """Return whether ``runs`` can be iterated repeatedly, and without a trace that the program could see."""
+    return type(runs) in (list, tuple, deque, set, frozenset) or isinstance(runs, MappingView)
 
 
 class Batch:

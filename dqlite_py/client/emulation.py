@@ -5,12 +5,11 @@ The reference is CPython's ``Modules/_sqlite/cursor.c`` and ``connection.c``.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, MappingView, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from sqlite3 import SQLITE_BUSY_SNAPSHOT, SQLITE_READONLY
 from typing import Any, Final, TypeVar
 
-from dqlite_py.client.batches import ITERATING, Batch
+from dqlite_py.client.batches import ITERATING, Batch, is_plain_container
 from dqlite_py.lib.sqltext import CONTROL_VERBS, DML_VERBS, Analysis, analyze, tokens
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sql.session import exceptions
@@ -306,8 +305,7 @@ class Sqlite3Emulation:
                     self.is_iterating = True
         except BaseException as error:
             # Only with an iterator of its own can the program know which sets were taken.
-            is_container = type(runs) in (list, tuple, deque, set, frozenset) or isinstance(runs, MappingView)
-            is_between_sets, self.is_iterating = self.is_iterating and not is_container, False
+            is_between_sets, self.is_iterating = self.is_iterating and not is_plain_container(runs), False
             await batch.fail(error, is_between_sets=is_between_sets)
             raise
         self.is_iterating = False

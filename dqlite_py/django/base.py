@@ -15,6 +15,7 @@ from django.db.backends.utils import debug_transaction
 
 import dqlite_py.client
 from dqlite_py.client import Connection, Cursor, TransactionLost
+from dqlite_py.client.batches import is_plain_container
 from dqlite_py.django.client import DatabaseClient, connection_url
 from dqlite_py.django.creation import DatabaseCreation
 from dqlite_py.django.features import DatabaseFeatures
@@ -171,6 +172,6 @@ class FormatStyleCursor(Cursor):
         if first is None:
             return super().executemany(self.convert_query(sql), ())
         names = list(first) if isinstance(first, Mapping) else None
-        # Only a list is certain to run entirely or not at all if a signal interrupts the call.
-        sets = parameters if type(parameters) in (list, tuple) else chain([first], runs)
+        # Only a container is certain to run entirely or not at all if a signal interrupts the call.
+        sets = parameters if is_plain_container(parameters) else chain([first], runs)
         return super().executemany(self.convert_query(sql, param_names=names), sets)

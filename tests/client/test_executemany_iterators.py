@@ -97,6 +97,26 @@ def test_other_tasks_do_not_join_the_transaction_of_an_iterator(
     assert stored(connection) == [-1, 1, 2, 3, 100]
 
 
+@pytest.mark.parametrize("last", [ZeroDivisionError, object], ids=["the iterator raises", "a set is refused"])
+def test_the_sets_before_an_error_of_an_asynchronous_iterator_take_effect(
+    connection: dqlite_py.Connection, shared_url: str, last: type
+) -> None:
+    async def sets() -> AsyncIterator[Any]:
+        yield (2,)
+        if last is ZeroDivisionError:
+            raise last
+        yield (last(),)
+
+    async def main() -> None:
+        async with dqlite_py.aconnect(shared_url) as shared:
+            with pytest.raises(last if last is ZeroDivisionError else dqlite_py.ProgrammingError):
+                await shared.executemany(INSERT, sets())
+            await shared.commit()
+
+    asyncio.run(main())
+    assert stored(connection) == [1, 2]
+
+
 def test_a_task_fetches_from_a_snapshot_while_another_queries_it(shared_url: str) -> None:
     async def main() -> None:
         async with dqlite_py.aconnect(shared_url, autocommit=True) as shared:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sqlite3
+from collections import deque
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -24,6 +26,8 @@ from dqlite_py.sql.service.read_transactions import ReadTransaction  # noqa: E40
 from dqlite_py.sql.session import deferred  # noqa: E402
 from dqlite_py.sql.session.transaction import ClientTransaction  # noqa: E402
 from harness.processes import free_ports  # noqa: E402
+from tests.client.cancellation.injection import EXPECTED_WARNINGS, SignalAnywhere  # noqa: E402
+from tests.client.cancellation.targets import SoftTimeLimitError  # noqa: E402
 from tests.kit.django_settings import SHOP, configure  # noqa: E402
 from tests.kit.single_member import SingleMember  # noqa: E402
 
@@ -64,6 +68,28 @@ def test_a_block_is_undone_with_the_savepoint_that_it_began_with(shop: Any) -> N
         put(shop, "chair")
         raise ZeroDivisionError
     assert names(shop) == []
+
+
+@EXPECTED_WARNINGS
+@pytest.mark.parametrize("container", [list, deque])
+def test_a_block_never_commits_a_part_of_an_interrupted_executemany(shop: Any, container: Any) -> None:
+    insert, sets = "INSERT INTO item VALUES (%s, 1)", container([("chair",), ("lamp",)])
+    with transaction.atomic(), shop.cursor() as cursor:  # it fills the caches, which would otherwise shift the points
+        cursor.executemany(insert, sets)
+        transaction.set_rollback(True)
+    for point in range(500):
+        injector = SignalAnywhere(point, SoftTimeLimitError)
+        with (
+            suppress(OperationalError),
+            transaction.atomic(),
+            shop.cursor() as cursor,
+            pytest.raises(SoftTimeLimitError),
+        ):
+            injector.armed(partial(cursor.executemany, insert, sets))
+        assert names(shop) == [], injector.passed[-1]
+        if "Batch.finish" in injector.passed[-1]:
+            return
+    pytest.fail("no interruption came after the last set")
 
 
 def test_a_block_is_undone_with_a_savepoint_that_it_set_in_sql(shop: Any) -> None:

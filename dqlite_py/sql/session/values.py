@@ -108,10 +108,13 @@ def apply_adapter(value: Any) -> Any:
     """
     if type(value) is UnadaptedValue:
         return value.value
-    adapter = ADAPTERS.get((type(value), sqlite3.PrepareProtocol))
-    if getattr(adapter, "__module__", "") == "sqlite3.dbapi2":
+    if _has_default_adapter(type(value)):
         return value
     return sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
+
+
+def _has_default_adapter(kind: type) -> bool:
+    return getattr(ADAPTERS.get((kind, sqlite3.PrepareProtocol)), "__module__", "") == "sqlite3.dbapi2"
 
 
 def column_converters(description: Sequence[tuple[Any, ...]], detect_types: int) -> list[Callable[[bytes], Any] | None]:
@@ -256,7 +259,10 @@ def may_run_program_code(values: Any) -> bool:
     if not isinstance(values, tuple | list | dict | sqlite3.Row):
         return True
     sequence = values.values() if isinstance(values, dict) else values
-    return any(has_adapter(type(value)) or hasattr(value, "__conform__") for value in sequence)
+    return any(
+        (has_adapter(type(value)) and not _has_default_adapter(type(value))) or hasattr(value, "__conform__")
+        for value in sequence
+    )
 
 
 def _encode_named(message: sql_pb2.Parameters, values: Mapping[str, Any], names: Iterable[str]) -> None:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import signal
+import sqlite3
 import threading
 from collections import deque
 from contextlib import closing, contextmanager, suppress
+from datetime import date
 from itertools import count
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 
@@ -38,6 +42,14 @@ def connection(url):
     with closing(dqlite_py.connect(url)) as opened:
         opened.execute("CREATE TABLE t(a)")
         yield opened
+
+
+@pytest.fixture
+def default_adapters():
+    """Register sqlite3's own adapters for dates, which Django replaces when another test imports it."""
+    with patch.dict(sqlite3.adapters), patch.dict(sqlite3.converters):
+        importlib.reload(sqlite3.dbapi2)
+        yield
 
 
 def committed(url):
@@ -129,9 +141,11 @@ def test_an_executemany_that_is_interrupted_between_requests_cannot_be_committed
         [{"a": 1}, {"a": 2}],
         deque([(True,), (bytearray(1),)]),
         [NamedTuple("Set", [("a", int)])(1)] * 2,
+        [(date(2027, 1, 1),), (date(2027, 1, 2),)],
     ],
-    ids=["tuples", "dicts", "deque", "named tuples"],
+    ids=["tuples", "dicts", "deque", "named tuples", "dates"],
 )
+@pytest.mark.usefixtures("default_adapters")
 def test_a_time_limit_at_any_point_of_executemany_never_commits_a_part_of_a_list(connection, monkeypatch, runs):
     monkeypatch.setattr(statements, "MAX_REQUEST_BYTES", 20)  # each set begins a new request
     sql = f"INSERT INTO t VALUES ({':a' if isinstance(runs[0], dict) else '?'})"
